@@ -201,7 +201,7 @@ impl Client {
     /// A node has finished when `dropped_history_lsn` in its status has reached it.
     ///
     /// # Errors
-    /// The cluster has no primary, or the primary runs a release before 0.4.0.
+    /// The cluster has no primary.
     pub async fn drop_history(&self) -> Result<u64> {
         let call = |a: Attempt| async move { a.admin().drop_history(a.request(DropHistoryRequest {})).await };
         Ok(self.at_primary(CallKind::Change, call).await?.into_inner().lsn)
@@ -235,57 +235,27 @@ impl Client {
         self.promote_with(endpoint, request).await
     }
 
-    /// Does the same as [`Client::promote`] with `accept_loss`, and records that the old primary or cluster failed at
-    /// `failed_at_us`, in microseconds since the Unix epoch. The achieved RPO and RTO then count from there.
-    ///
-    /// # Errors
-    /// `REFUSED` if the node cannot become the primary.
-    pub async fn promote_after(&self, endpoint: &str, failed_at_us: u64, destroyed: &[u64]) -> Result<PromoteResponse> {
-        let request =
-            PromoteRequest { accept_loss: true, destroyed: destroyed.to_vec(), failed_at_us, ..Default::default() };
-        self.promote_with(endpoint, request).await
-    }
-
     /// Makes a standby the primary of a separate cluster, to practice a takeover. The cluster that it followed is not affected.
     ///
     /// # Errors
-    /// `REFUSED` if the node cannot become the primary. `BAD_REQUEST` if it is not a standby, or if its version does not
-    /// know exercises.
+    /// `REFUSED` if the node cannot become the primary. `BAD_REQUEST` if it is not a standby.
     pub async fn promote_as_exercise(&self, endpoint: &str) -> Result<PromoteResponse> {
-        let status = self.status(endpoint).await?;
-        if !status.standby.is_some_and(|s| s.can_exercise) {
-            let text = format!("{endpoint} is not a standby, or its version cannot be promoted as an exercise");
-            return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
+        if self.status(endpoint).await?.standby.is_none() {
+            return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", format!("{endpoint} is not a standby")));
         }
         self.promote_with(endpoint, PromoteRequest { exercise: true, ..PromoteRequest::default() }).await
     }
 
-    async fn promote_with(&self, endpoint: &str, request: PromoteRequest) -> Result<PromoteResponse> {
-        Ok(self.promote_with_notes(endpoint, request).await?.0)
-    }
-
-    /// Sends any request for a promotion. Also returns what else the operator should know, such as the settings of the old
-    /// cluster that a standby lacks.
+    /// Sends any request for a promotion.
     ///
     /// # Errors
     /// As [`Client::promote`].
-    pub async fn promote_with_notes(
-        &self,
-        endpoint: &str,
-        request: PromoteRequest,
-    ) -> Result<(PromoteResponse, Vec<String>)> {
-        let answer = self
-            .at(endpoint, true, self.end(), |a| {
-                let request = request.clone();
-                async move { a.admin().promote(a.request(request)).await }
-            })
-            .await?;
-        let notes = answer.metadata().get_bin(mainstay_proto::NOTES_HEADER).and_then(|notes| notes.to_bytes().ok());
-        // This copies the response, so it compiles only while that is `Copy`, as in every release.
-        Ok((
-            *answer.get_ref(),
-            String::from_utf8_lossy(&notes.unwrap_or_default()).lines().map(str::to_owned).collect(),
-        ))
+    pub async fn promote_with(&self, endpoint: &str, request: PromoteRequest) -> Result<PromoteResponse> {
+        let call = |a: Attempt| {
+            let request = request.clone();
+            async move { a.admin().promote(a.request(request)).await }
+        };
+        Ok(self.at(endpoint, true, self.end(), call).await?.into_inner())
     }
 
     /// Lists a node's files with lost writes: records that only this node had when another node became the primary. The

@@ -1,26 +1,14 @@
 //! Information for the support of a node.
 
 use mainstay_proto::v1::{
-    Consistency, DiagnoseRequest, DiagnoseResponse, ErrorDetail, RecordDrillRequest, TrafficRequest, TrafficResponse,
-    UsageRequest, UsageResponse,
+    Consistency, DiagnoseRequest, DiagnoseResponse, RecordDrillRequest, TrafficRequest, TrafficResponse, UsageRequest,
+    UsageResponse,
 };
-use prost::Message;
-use tonic::{Code, Status};
 
 use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
 use crate::nodes::CallKind;
-
-/// Turns the answer of an older node into an error that is not retried.
-fn final_if_unknown(status: Status) -> Status {
-    if status.code() != Code::Unimplemented {
-        return status;
-    }
-    let detail = ErrorDetail { code: "REFUSED".into(), class: "never_retry".into(), ..ErrorDetail::default() };
-    let text = "the node does not know this call; upgrade it to 0.8.0 or later, and use its port for clients";
-    Status::with_details(Code::FailedPrecondition, text, detail.encode_to_vec().into())
-}
 
 impl Client {
     /// Returns the configuration, the events and the metrics of a node, without keys, values or secrets. Leaves out events
@@ -40,7 +28,7 @@ impl Client {
     /// Returns the busiest keys and the recent slow requests of a node. Prefixes end with `separator`.
     ///
     /// # Errors
-    /// The node does not answer or runs a release up to 0.7.0, or the caller may not read all keys.
+    /// The node does not answer, or the caller may not read all keys.
     pub async fn traffic(&self, endpoint: &str, separator: impl Into<Vec<u8>>) -> Result<TrafficResponse> {
         let request = TrafficRequest { separator: separator.into().into() };
         let call = |a: Attempt| async move { a.admin().traffic(a.request(request)).await };
@@ -51,11 +39,11 @@ impl Client {
     /// consistency of the request.
     ///
     /// # Errors
-    /// The node does not answer or runs a release up to 0.7.0, or the caller may not scan the prefix.
+    /// The node does not answer, or the caller may not scan the prefix.
     pub async fn usage(&self, endpoint: Option<&str>, mut request: UsageRequest) -> Result<UsageResponse> {
         request.set_consistency(endpoint.map_or(Consistency::Primary, |_| Consistency::Stale));
         let request = &request;
-        let call = |a: Attempt| async move { a.kv().usage(a.request(request.clone())).await.map_err(final_if_unknown) };
+        let call = |a: Attempt| async move { a.kv().usage(a.request(request.clone())).await };
         let answer = match endpoint {
             Some(endpoint) => self.at(endpoint, false, self.end(), call).await,
             None => self.at_primary(CallKind::Read, call).await,
@@ -66,7 +54,7 @@ impl Client {
     /// Tells a node the result of a drill of its cluster's backups, for `mainstay events` and `mainstay report`.
     ///
     /// # Errors
-    /// The node does not answer, or runs a release up to 0.4.0.
+    /// The node does not answer.
     pub async fn record_drill(&self, endpoint: &str, result: &RecordDrillRequest) -> Result<()> {
         let call = |a: Attempt| async move { a.admin().record_drill(a.request(result.clone())).await };
         self.at(endpoint, true, self.end(), call).await.map(drop)

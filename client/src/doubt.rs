@@ -125,13 +125,13 @@ impl Client {
         Ok(self.take_writes_in_doubt())
     }
 
-    /// Waits until the primary has committed everything that it has. Returns its epoch.
-    pub(crate) async fn until_committed(&self) -> Result<u64> {
+    /// Waits until the primary has committed everything that it has.
+    async fn until_committed(&self) -> Result<()> {
         let request = &GetRequest { settled: true, ..GetRequest::default() };
         let call = |a: Attempt| async move { a.kv().get(a.request(request.clone())).await };
         let read = self.at_primary_until(CallKind::Read, self.end(), call).await?.into_inner();
         self.in_doubt_writes().lock().note(read.epoch, read.lsn, read.lsn);
-        Ok(read.epoch)
+        Ok(())
     }
 }
 

@@ -1,6 +1,6 @@
 //! A connection that carries the pipeline without HTTP/2; see [`mainstay_proto::frames`].
 //!
-//! A client opens it after 32 replies. It stays with gRPC with nodes before 0.5.0, and while a node has half of its connections
+//! A client opens it after 32 replies. It stays with gRPC while a node has half of its connections
 //! in use.
 
 use std::io;

@@ -55,7 +55,7 @@ impl History {
     }
 
     /// Returns all deletes of one write as one change, with `more_keys` and `last_key`. So a large range delete does not hide
-    /// the changes before it. Nodes up to release 0.4.0 still return each key.
+    /// the changes before it.
     #[must_use]
     pub const fn group_deletes(mut self) -> Self {
         self.request.group_deletes = true;
@@ -82,38 +82,6 @@ impl Client {
         Ok(history)
     }
 
-    /// [`Client::history_with`] with numbers, for the keys from `start` up to, but not including, `end`. An empty `end` means
-    /// the last key. Only returns changes since `since_us`, in microseconds since the Unix epoch, and at most `limit` of
-    /// them. 0 means the default of 1000, and 10,000 is the maximum.
-    ///
-    /// # Errors
-    /// The same as [`Client::get`].
-    pub async fn history(
-        &self,
-        start: impl Into<Vec<u8>>,
-        end: impl Into<Vec<u8>>,
-        since_us: u64,
-        limit: u32,
-    ) -> Result<HistoryResponse> {
-        let (start, end) = (start.into().into(), end.into().into());
-        self.changes(&HistoryRequest { start, end, since_us, limit, group_deletes: false }).await
-    }
-
-    /// [`Client::history`] with [`History::group_deletes`].
-    ///
-    /// # Errors
-    /// The same as [`Client::get`].
-    pub async fn grouped_history(
-        &self,
-        start: impl Into<Vec<u8>>,
-        end: impl Into<Vec<u8>>,
-        since_us: u64,
-        limit: u32,
-    ) -> Result<HistoryResponse> {
-        let (start, end) = (start.into().into(), end.into().into());
-        self.changes(&HistoryRequest { start, end, since_us, limit, group_deletes: true }).await
-    }
-
     async fn changes(&self, request: &HistoryRequest) -> Result<HistoryResponse> {
         let call = |a: Attempt| async move { a.kv().history(a.request(request.clone())).await };
         let end = self.end();
@@ -128,18 +96,11 @@ impl Client {
         .await
     }
 
-    /// Returns the LSN of the last write at or before a time, if there was one. With the LSN, several reads see the same data.
+    /// Returns the LSN of the last write at or before a time, in microseconds since the Unix epoch. With the LSN, several reads see
+    /// the same data. Time 0 means now, and LSN 0 that there was no write.
     ///
     /// # Errors
     /// `HISTORY_GONE` if the data of that time can no longer be read. Otherwise the same as [`Client::get`].
-    pub async fn lsn_at_time(&self, time: SystemTime) -> Result<Option<u64>> {
-        Ok(Some(self.lsn_at(micros(time)).await?).filter(|lsn| *lsn != 0))
-    }
-
-    /// [`Client::lsn_at_time`] with microseconds since the Unix epoch. Time 0 means now, and LSN 0 that there was no write.
-    ///
-    /// # Errors
-    /// Those of `lsn_at_time`.
     pub async fn lsn_at(&self, time_us: u64) -> Result<u64> {
         let end = self.end();
         let Some(fallback) = self.fallback() else { return self.lsn_here_at(time_us, end).await };

@@ -54,8 +54,6 @@
 //!
 //! [`Error::kind`] gives the reason, such as [`ErrorKind::ConditionFailed`].
 //!
-//! # Later releases
-//!
 //! The structs that are generated from the protocol, such as [`StatusResponse`], can gain fields. So build them with
 //! `..Default::default()`, and match them with `..`.
 

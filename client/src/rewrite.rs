@@ -51,16 +51,12 @@ impl Client {
     /// # Errors
     /// `BAD_REQUEST` if `id` is 0 or `ttl` is not from 1 to 9 billion seconds, or no primary was found in time.
     pub async fn ensure_lease(&self, id: u64, ttl: Duration) -> Result<()> {
-        let bad = |text: &str| Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text.to_owned()));
         if id == 0 {
-            return bad("the ID of a lease must not be 0");
+            return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", "the ID of a lease must not be 0"));
         }
         let request = v1::GrantLeaseRequest { id, ttl_ms: ttl_ms(ttl) };
         let call = |a: Attempt| async move { a.kv().grant_lease(a.request(request)).await };
         // It is safe to repeat this request, like a query.
-        if self.at_primary(CallKind::Query, call).await?.into_inner().id != id {
-            return bad("the release of the primary cannot create a lease with a chosen ID; upgrade the cluster");
-        }
-        Ok(())
+        self.at_primary(CallKind::Query, call).await.map(drop)
     }
 }

@@ -502,7 +502,7 @@ impl Router {
     }
 }
 
-/// Asks the node to forward a request to the primary. Releases up to 0.3.0 ignore this.
+/// Asks the node to forward a request to the primary.
 pub(crate) fn ask_to_forward<T>(request: &mut tonic::Request<T>) {
     request.metadata_mut().insert("mainstay-forward", tonic::metadata::MetadataValue::from_static("1"));
 }

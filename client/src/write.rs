@@ -147,8 +147,7 @@ impl Write {
     /// Lets the acknowledgement also wait until no failover can lose the write. That makes a difference only in mode `async`, where
     /// the write must then be on a majority of the nodes with data.
     ///
-    /// [`Written::level`] is `replicated` or `archived`. Servers up to version 0.3.0 answer `committed`, which in mode `async` without a
-    /// bound needs no replica.
+    /// [`Written::level`] is `replicated` or `archived`.
     #[must_use]
     pub const fn replicated(mut self) -> Self {
         self.request.replicated = true;
@@ -224,20 +223,12 @@ impl Client {
             ClusterTimeline::check(timeline, ActivePeriod::default(), &a)?;
             a.write(request).await
         };
-        let mut done = match self.fallback() {
+        let done = match self.fallback() {
             None => self.at_primary_until(kind, end, send).await?,
             Some(fallback) => Box::pin(fallback.write(&write, kind, end)).await?,
         };
         // The LSNs of the second cluster are marked, and its epochs are its own.
         let is_here = self.fallback().is_none() || Side::First.position(done.lsn).is_ok();
-        if request.replicated && done.level() == Level::Local {
-            // An older server has ignored the field.
-            if !is_here || Box::pin(self.until_committed()).await.ok() != Some(done.epoch) {
-                let text = "the outcome is unknown: the primary has acknowledged the write, but it may not have reached the replicas";
-                return Err(Error::new(ErrorClass::Indeterminate, "INDETERMINATE", text));
-            }
-            "committed".clone_into(&mut done.level);
-        }
         if is_here {
             self.in_doubt_writes().note(&done);
         }

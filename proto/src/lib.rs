@@ -12,10 +12,6 @@ pub use checked::CheckedCodec;
 /// Describes all services and messages, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/mainstay.v1.bin");
 
-/// The header with which the response to a promotion tells the operator more, as lines of UTF-8. As a field, it would take `Copy`
-/// from [`v1::PromoteResponse`], and so break programs.
-pub const NOTES_HEADER: &str = "mainstay-notes-bin";
-
 /// Version 1 of the protocol.
 #[allow(
     missing_docs,

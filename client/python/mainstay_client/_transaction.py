@@ -128,9 +128,6 @@ class Runs:
         except NeverRetry as error:
             if error.code == "CLUSTER_CHANGED":
                 return error
-            if error.code == "BAD_REQUEST" and "no expectation" in str(error):
-                text = "the primary is too old for a transaction that scans and writes; upgrade the cluster"
-                raise NeverRetry(text, error.code) from None
             raise
         return None
 

@@ -192,9 +192,6 @@ async def execute(
                 raise
             note = f"the write may be committed, but not {ack} yet; `mainstay status` shows what is behind"
             raise Indeterminate(f"{error}; {note}", error.code) from None
-        if request.replicated and done.level == "local":
-            text = "the outcome is unknown: the primary is too old to wait for the replicas; upgrade it"
-            raise Indeterminate(text, "INDETERMINATE")
     time = from_unix_us(done.commit_ts_us)
     return Written(done.lsn, done.epoch, done.level, done.degraded, time, tuple(done.incremented))
 

@@ -115,7 +115,6 @@ impl Transaction {
     }
 
     async fn commit<T>(&self, value: T, run: TransactionAttempt) -> Result<AttemptEnd<T>> {
-        let has_ranges = !run.ranges.is_empty();
         let Some((write, reads)) = run.into_write() else { return Ok(AttemptEnd::Done(value, None)) };
         self.check_time()?;
         let error = match self.client.write_until(write, self.end).await {
@@ -128,10 +127,6 @@ impl Transaction {
                 Err(error.without_first_conditions(reads))
             }
             "CONDITION_FAILED" | CLUSTER_CHANGED => Ok(AttemptEnd::Conflict(error)),
-            "BAD_REQUEST" if has_ranges && error.to_string().contains("no expectation") => {
-                let text = "the primary is too old for a transaction that scans and writes; upgrade the cluster";
-                Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text))
-            }
             _ => Err(error),
         }
     }

@@ -466,9 +466,9 @@ async fn promote(global: &GlobalArgs, args: PromoteArgs) -> anyhow::Result<Exit>
             failed_at_us: args.failed_at.map_or(0, |time| time.us),
             failed_at_precision_us: args.failed_at.map(|time| time.precision_us),
         };
-        match client.promote_with_notes(&addr, request).await {
-            Ok((p, notes)) => {
-                let promoted = PromoteOutput { addr, epoch: p.epoch, lossy: p.lossy, notes };
+        match client.promote_with(&addr, request).await {
+            Ok(p) => {
+                let promoted = PromoteOutput { addr, epoch: p.epoch, lossy: p.lossy, notes: p.notes };
                 let loss = match p.lossy {
                     true => {
                         "; a new timeline started, and acknowledged writes may be missing\n\

@@ -84,10 +84,8 @@ fn is_mostly_old(child: &ChildUsage, total: u64) -> bool {
 
 /// Prints what the user can do about a failure, beyond what its error says.
 fn advise(error: &Error) {
-    match error.kind() {
-        ErrorKind::PermissionDenied => output::eprint("note: a user with prefixes must name one: `mainstay du PREFIX`"),
-        ErrorKind::Unauthenticated => {}
-        _ => output::eprint("note: without --node HOST:PORT, du needs a primary that runs 0.8.0 or later"),
+    if error.kind() == ErrorKind::PermissionDenied {
+        output::eprint("note: a user with prefixes must name one: `mainstay du PREFIX`");
     }
 }
 

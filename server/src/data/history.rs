@@ -1,8 +1,10 @@
 //! `mainstay history`: print the changes of a key or of several keys.
 
 use std::io::Write;
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
+use mainstay_client::History;
 use mainstay_client::KeyChange;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
@@ -60,10 +62,8 @@ pub(crate) async fn run(global: &GlobalArgs, args: HistoryArgs) -> anyhow::Resul
     let since = args.since.unwrap_or(0);
     let client = connect::client(global)?;
     let groups_deletes = global.output == OutputFormat::Table && matches!(keys, KeySelection::Prefix(_));
-    let found = match groups_deletes {
-        true => client.grouped_history(start, end, since, args.limit).await?,
-        false => client.history(start, end, since, args.limit).await?,
-    };
+    let changes = History::range(start, end).since(UNIX_EPOCH + Duration::from_micros(since)).limit(args.limit);
+    let found = client.history_with(if groups_deletes { changes.group_deletes() } else { changes }).await?;
     let mut out = output::stdout();
     // The newest change comes last, as in `mainstay watch`.
     for change in found.changes.iter().rev() {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mainstay_client::{Client, Condition, Consistency, Entry, Metadata, ReadOptions, Write};
+use mainstay_client::{Client, Condition, Consistency, Entry, History, Metadata, ReadOptions, Write};
 use mainstay_status::format::time;
 
 use crate::data::long_scan::LongScan;
@@ -175,7 +175,8 @@ async fn mark_later_changes(
     let mut parts = vec![all];
     while let Some(part) = parts.pop() {
         let Some((first, last)) = part.first().zip(part.last()) else { continue };
-        let history = client.history(&first.key[..], [&last.key[..], &[0]].concat(), 0, CHANGES_MAX).await?;
+        let keys = History::range(&first.key[..], [&last.key[..], &[0]].concat());
+        let history = client.history_with(keys.limit(CHANGES_MAX)).await?;
         for change in history.changes.iter().filter(|change| change.lsn > lsn) {
             let found = part.binary_search_by(|d| d.key[..].cmp(&change.key)).ok();
             let Some(d) = found.and_then(|at| part.get_mut(at)) else { continue };

@@ -1,6 +1,6 @@
 //! The options, enums and streams of the client library.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt};
 use mainstay_client::{Client, Condition, ErrorKind, History, Level, Mode, Part, Role, Scan, UserRole, Watch, Write};
@@ -51,8 +51,8 @@ async fn scans_and_watches_are_streams_and_no_zero_means_none() {
     let since = history(History::key("a/1").since(last.commit_time())).await.changes;
     assert_eq!(since.iter().map(|c| c.commit_time()).collect::<Vec<_>>(), [Some(last.commit_time())]);
     assert!(matches!(history(History::key("a/1").limit(0)).await, h if h.changes.is_empty() && h.more));
-    assert_eq!(client.lsn_at_time(first.commit_time()).await.unwrap(), Some(first.lsn));
-    assert_eq!(client.lsn_at_time(SystemTime::UNIX_EPOCH).await.unwrap(), None);
+    assert_eq!(client.lsn_at(first.commit_ts_us).await.unwrap(), first.lsn);
+    assert_eq!(client.lsn_at(1).await.unwrap(), 0);
 
     let refused = client.write(Write::new().delete("a0").condition(Condition::absent("a0"))).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::ConditionFailed);

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use mainstay_client::Write;
+use mainstay_client::{History, Write};
 use mainstay_proto::v1;
 use mainstay_proto::v1::follow_request::Request;
 
@@ -137,7 +137,8 @@ async fn a_cluster_whose_time_is_ahead_is_reported_and_deletes_nothing_elsewhere
 
     // A new primary looks at all expired values. Then it has neither the value nor its tombstone.
     us.restart();
-    let deletes = || async { us.client.history("session", "t", 0, 0).await.map(|history| history.changes.len()).ok() };
+    let deletes =
+        || async { us.client.history_with(History::key("session")).await.map(|history| history.changes.len()).ok() };
     until("the end of the value", deletes, |changes| *changes == Some(2)).await;
     us.client.delete("plain").await.unwrap();
     until("the tombstone", || eu.client.get("plain"), |found| matches!(found, Ok(None))).await.unwrap();

@@ -160,7 +160,7 @@ async fn roles_and_prefixes_limit_every_way_in() {
     refused("a condition", denied, app.write(guess).await);
     refused("a scan", denied, app.scan(Scan::all()).await);
     refused("a watch", denied, app.watch(1, "", 0).await);
-    refused("the history", denied, app.history("", "", 0, 0).await);
+    refused("the history", denied, app.history_with(mainstay_client::History::prefix("")).await);
     refused("a switchover", denied, app.switch_over(0).await);
     refused("a backup", denied, app.create_backup(&place.node.client, false, "").await);
     refused("a new user", denied, app.create_user("eve", "admin", &[], false).await);

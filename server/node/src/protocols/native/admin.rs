@@ -59,10 +59,7 @@ impl Admin for AdminApi {
             format!("accept loss: {}, destroyed nodes: {:?}{exercise}", r.accept_loss, r.destroyed)
         };
         let done = self.0.promote(noted(request, describe)?).await.map_err(status)?;
-        let mut response = Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy });
-        let notes = tonic::metadata::MetadataValue::from_bytes(done.notes.join("\n").as_bytes());
-        response.metadata_mut().insert_bin(mainstay_proto::NOTES_HEADER, notes);
-        Ok(response)
+        Ok(Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy, notes: done.notes }))
     }
 
     async fn switch_over(
