@@ -246,12 +246,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> anyhow::Re
 /// Says what a certificate with the name of a user gains when the user is deleted.
 fn gained_rights(all: &ListUsersResponse, name: &str) -> Option<String> {
     let user = all.users.iter().find(|user| user.name == name)?;
-    let Some(default) = &all.certificate_role else {
-        return Some(format!(
-            "the primary runs an older release, which does not say whether it has access.certificate_role; if so, a certificate \
-             with the name {name} now has that role on all keys"
-        ));
-    };
+    let default = all.certificate_role();
     let prefixes = user.prefixes.iter().map(|prefix| prefix.to_vec()).collect();
     // A suspended user may do nothing.
     let role = Role::parse(&user.role).filter(|_| user.timeline == all.timeline);
@@ -339,16 +334,15 @@ mod tests {
     #[test]
     fn a_certificate_gains_rights_if_the_default_role_allows_more_than_its_user() {
         for (role, prefixes, timeline, default, warns) in [
-            ("read-only", 0, 1, Some(""), false),
-            ("read-only", 0, 1, Some("read-write"), true),
-            ("read-write", 0, 1, Some("read-write"), false),
-            ("read-write", 1, 1, Some("read-only"), true),
-            ("read-write", 1, 1, Some("monitor"), false),
-            ("backup", 0, 1, Some("read-only"), true),
-            ("admin", 0, 1, Some("read-write"), false),
-            // A suspended user, and an older primary.
-            ("admin", 0, 2, Some("read-write"), true),
-            ("admin", 0, 1, None, true),
+            ("read-only", 0, 1, "", false),
+            ("read-only", 0, 1, "read-write", true),
+            ("read-write", 0, 1, "read-write", false),
+            ("read-write", 1, 1, "read-only", true),
+            ("read-write", 1, 1, "monitor", false),
+            ("backup", 0, 1, "read-only", true),
+            ("admin", 0, 1, "read-write", false),
+            // A suspended user.
+            ("admin", 0, 2, "read-write", true),
         ] {
             let user = User {
                 name: "u".into(),
@@ -357,7 +351,7 @@ mod tests {
                 timeline,
                 quota: None,
             };
-            let certificate_role = default.map(str::to_owned);
+            let certificate_role = Some(default.to_owned());
             let all = ListUsersResponse { users: vec![user], tokens: Vec::new(), timeline: 1, certificate_role };
             assert_eq!(gained_rights(&all, "u").is_some(), warns, "{all:?}");
         }

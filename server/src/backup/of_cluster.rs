@@ -1,15 +1,9 @@
 //! Finds the repository of the running cluster, for commands without `--repository`.
-//!
-//! Releases up to 0.3.0 name their bucket without its endpoint, so the same URL may open another bucket here. That may even be
-//! a copy with the right cluster ID. So only commands that just look at the repository try it.
 
 use anyhow::Context;
 use clap::Args;
-use mainstay_backup::{Error, Repository};
-use mainstay_engine::ClusterId;
+use mainstay_backup::Repository;
 use mainstay_node::codes::Exit;
-use mainstay_proto::v1::StatusResponse;
-use mainstay_status::repository_address;
 
 use super::key::{KeyArgs, warn};
 use super::past::PastArgs;
@@ -67,7 +61,8 @@ impl ClusterRepositoryArgs {
         }
         let answers = ask(global).await.context("without --repository URL, a running node must name the repository")?;
         let (endpoint, status) = primary(&answers).ok_or_else(|| name_it(connect::no_primary(&answers)))?;
-        let repository = named_by(status, purpose == Purpose::Look, open).await?;
+        let url = status.archive.as_ref().map(|archive| &archive.address).filter(|url| !url.is_empty());
+        let repository = open(url.ok_or_else(|| name_it("the running cluster has no repository".to_owned()))?)?;
         match (relation::check((endpoint, status), &repository).await, purpose) {
             (Ok(Err(RepositoryMismatch { why, .. })), Purpose::Look) => output::eprint(format!("warning: {why}")),
             (Ok(Err(RepositoryMismatch { why, .. })), _) => return Err(name_it(why)),
@@ -81,56 +76,4 @@ impl ClusterRepositoryArgs {
 
 fn name_it(what: String) -> anyhow::Error {
     Hint { what, next: "name the repository with --repository URL".to_owned(), exit: Exit::Failed }.into()
-}
-
-/// Opens the repository that a primary names. With `may_try`, an incomplete URL is enough if the cluster's ID is there.
-async fn named_by(
-    status: &StatusResponse,
-    may_try: bool,
-    open: impl FnOnce(&str) -> mainstay_backup::Result<Repository>,
-) -> anyhow::Result<Repository> {
-    let archive = status.archive.as_ref().filter(|archive| !archive.repository.is_empty());
-    let archive = archive.ok_or_else(|| name_it("the running cluster has no repository".to_owned()))?;
-    if let Some(url) = repository_address(archive) {
-        return Ok(open(url)?);
-    }
-    let unknown =
-        format!("the primary runs an older release, which does not say at which endpoint {} is", archive.repository);
-    let cluster = u128::from_str_radix(&status.cluster_id, 16).ok().filter(|_| may_try);
-    let cluster = cluster.map(ClusterId).ok_or_else(|| name_it(unknown.clone()))?;
-    let repository = open(&archive.repository)?;
-    match repository.verify_owner(Some(cluster)).await {
-        Ok(_) => Ok(repository),
-        // The cluster's ID was right.
-        Err(e @ (Error::NoKey(_) | Error::NotEncrypted(_))) => Err(e.into()),
-        Err(e) => Err(name_it(format!("{unknown}, and trying the default one failed: {e}"))),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use mainstay_proto::v1::ArchiveStatus;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn the_bucket_of_an_older_primary_is_only_looked_at_and_only_if_it_has_the_clusters_id() {
-        let dir = tempfile::tempdir().unwrap();
-        let url = format!("file://{}", dir.path().display());
-        let find = async |cluster: u128, may_try| {
-            let archive = Some(ArchiveStatus { repository: "s3://bucket/prod".into(), ..Default::default() });
-            let status = StatusResponse { cluster_id: ClusterId(cluster).to_string(), archive, ..Default::default() };
-            // A directory stands in for the bucket.
-            let open = |named: &str| {
-                assert_eq!(named, "s3://bucket/prod");
-                Repository::open(&url)
-            };
-            named_by(&status, may_try, open).await.map(drop).map_err(|e| e.to_string())
-        };
-        assert!(find(0xab, true).await.is_err(), "there is no repository yet");
-        Repository::open(&url).unwrap().prepare_for(ClusterId(0xab)).await.unwrap();
-        assert_eq!(find(0xab, true).await, Ok(()));
-        assert!(find(0xcd, true).await.unwrap_err().contains(&ClusterId(0xab).to_string()));
-        assert!(find(0xab, false).await.unwrap_err().contains("older release"));
-    }
 }

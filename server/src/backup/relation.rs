@@ -40,12 +40,10 @@ fn is_same_place(a: &str, b: &str) -> bool {
 /// Returns whether the settings of a node name `repository` as the first repository or as the copy.
 pub(crate) fn configured(status: &StatusResponse, repository: &Repository) -> Option<RepositoryRelation> {
     let archive = status.archive.as_ref()?;
-    // The status lacks the endpoint of the copy. Up to release 0.3.0, it lacks that of the first repository, too.
-    if is_same_place(&archive.address, repository.address())
-        || archive.address.is_empty() && is_same_place(&archive.repository, repository.url())
-    {
+    if is_same_place(&archive.address, repository.address()) {
         return Some(RepositoryRelation::First);
     }
+    // The status lacks the endpoint of the copy.
     is_same_place(&archive.copy.as_ref()?.repository, repository.url()).then_some(RepositoryRelation::Copy)
 }
 

@@ -67,16 +67,14 @@ enum State {
     #[serde(rename = "working")]
     Held,
     Unreachable,
-    Unsupported,
 }
 
 impl State {
     fn of(status: Option<&StatusResponse>, lsn: u64) -> Self {
-        match status.map(|s| (s.dropped_history_lsn, s.storage.is_some())) {
+        match status {
             None => Self::Unreachable,
-            Some((Some(dropped), true)) if dropped >= lsn => Self::Done,
-            Some((None, true)) => Self::Unsupported,
-            _ if status.is_some_and(|s| s.applied_lsn < lsn || !s.trouble.is_empty()) => Self::Held,
+            Some(s) if s.dropped_history_lsn >= Some(lsn) => Self::Done,
+            Some(s) if s.applied_lsn < lsn || !s.trouble.is_empty() => Self::Held,
             Some(_) => Self::Working,
         }
     }
@@ -87,7 +85,6 @@ impl State {
             Self::Working => "not finished; it continues by itself",
             Self::Held => "not finished; `mainstay status` says why",
             Self::Unreachable => "no answer; it drops its history when it has caught up",
-            Self::Unsupported => "keeps its history, because its release is too old",
         }
     }
 }
@@ -165,12 +162,8 @@ mod tests {
         let before = [node("a", Some(0), 90), node("c", None, 90), node("d", Some(0), 90)];
         let now = [node("a", Some(7), 10), node("b", Some(6), 90), node("c", None, 95), down, witness];
         let found: Vec<_> = report(7, &before, &now).nodes.iter().map(|n| (n.state, n.freed_bytes)).collect();
-        let expected = [
-            (State::Done, Some(80)),
-            (State::Working, None),
-            (State::Unsupported, Some(0)),
-            (State::Unreachable, None),
-        ];
+        let expected =
+            [(State::Done, Some(80)), (State::Working, None), (State::Working, Some(0)), (State::Unreachable, None)];
         assert_eq!(found, expected);
         let behind = StatusResponse { applied_lsn: 6, ..StatusResponse::default() };
         let full =

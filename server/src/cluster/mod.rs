@@ -69,12 +69,6 @@ Examples:
     DropHistory(drop_history::DropHistoryArgs),
     /// List or export writes that a failover lost
     LostWrites(LostWritesArgs),
-    /// No longer needed: a node with damaged data fetches it from the others by itself
-    #[command(hide = true)]
-    #[command(after_help = "\
-Examples:
-  mainstay status  # shows whether a node still fetches data")]
-    Reseed(ReseedArgs),
 }
 
 impl ClusterCommand {
@@ -97,26 +91,9 @@ impl ClusterCommand {
             | Self::DropHistory(_) => true,
             // With a node, it also chooses between two clusters.
             Self::Promote(args) => args.node.is_none(),
-            Self::Members | Self::LostWrites(_) | Self::Reseed(_) => false,
+            Self::Members | Self::LostWrites(_) => false,
         }
     }
-}
-
-/// The arguments of the first release. They have no effect.
-#[derive(Debug, Args)]
-pub struct ReseedArgs {
-    /// Client address of the node
-    #[arg(long, value_name = "HOST:PORT")]
-    node: String,
-    /// No effect
-    #[arg(long)]
-    accept_fewer: bool,
-    /// No effect
-    #[arg(long)]
-    yes: bool,
-    /// No effect
-    #[arg(long, value_name = "DURATION")]
-    wait: Option<String>,
 }
 
 /// Change the replication mode: synchronous, quorum, semi-synchronous or asynchronous
@@ -132,7 +109,7 @@ pub struct ModeArgs {
     /// sync, quorum, semi-sync:K or async
     mode: String,
     /// Mode sync: minimum number of copies of an acknowledged write [default: unchanged, initially 1]
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     min_in_sync: Option<u32>,
     /// Mode async: limit for the acknowledged writes that a failover can lose, such as 5s or 16MiB
     #[arg(long, value_name = "BOUND", value_parser = parse_max_lag, conflicts_with = "min_in_sync")]
@@ -223,7 +200,7 @@ struct ChangeOutput<'a> {
     mode: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     min_in_sync: Option<u32>,
-    /// Warnings about a flag that had no effect, and about failures that now cost more than before.
+    /// Warnings about failures that now cost more than before.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     warnings: &'a [String],
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -264,14 +241,6 @@ pub(crate) async fn run(global: &GlobalArgs, command: ClusterCommand) -> anyhow:
         ClusterCommand::CorrectTime(args) => correct_time::run(global, args).await,
         ClusterCommand::DropHistory(args) => drop_history::run(global, args).await,
         ClusterCommand::LostWrites(args) => lost_writes::run(global, args).await,
-        ClusterCommand::Reseed(args) => {
-            output::eprint(format!(
-                "nothing was changed: node {} fetches its data from the others by itself when it is damaged, or when you \
-                 start it with an empty directory",
-                args.node
-            ));
-            Ok(Exit::Ok)
-        }
     }
 }
 
@@ -282,6 +251,9 @@ impl ModeArgs {
 }
 
 async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
+    if args.min_in_sync.is_some() && args.mode() != Mode::Sync {
+        return Err(usage("--min-in-sync applies only to mode sync; leave it out"));
+    }
     let client = connect::client(global)?;
     let answers = mainstay_status::ask(&client).await;
     let known = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok());
@@ -295,14 +267,14 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
     match max_lag {
         Some(max_lag) => client.set_async_mode(max_lag_message(max_lag), loss).await?,
         None if args.mode() == Mode::Sync && args.min_in_sync.is_none() => {
-            if let Some(min_in_sync) = kept_minimum(&connect::primary_status(global).await?) {
-                client.set_mode(&args.mode, min_in_sync).await?;
-            }
+            // Only the primary is sure to know the present minimum, which must not be lowered.
+            let primary = connect::primary_status(global).await?;
+            client.set_mode(&args.mode, if primary.mode() == Mode::Sync { primary.min_in_sync } else { 1 }).await?;
         }
         None => client.set_mode(&args.mode, args.min_in_sync.or(now.map(|s| s.min_in_sync)).unwrap_or(1)).await?,
     }
-    let mut min_in_sync = args.min_in_sync.map(|n| n.max(1));
-    let mut warnings = Vec::from_iter(ignored_minimum(&args).map(str::to_owned));
+    let mut min_in_sync = args.min_in_sync;
+    let mut warnings = Vec::new();
     // The change is done, so a primary that no longer answers is no error.
     if let Some((addr, before)) = mainstay_status::primary(&answers)
         && let Ok(after) = client.status(addr).await
@@ -328,25 +300,6 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
             )
         },
     )
-}
-
-/// Says why `--min-in-sync` does not apply as given. Released versions accept these values, so they are no error.
-fn ignored_minimum(args: &ModeArgs) -> Option<&'static str> {
-    match args.min_in_sync? {
-        _ if args.mode() != Mode::Sync => Some("--min-in-sync has an effect only in mode sync"),
-        0 => Some("--min-in-sync 0 counts as 1, so the primary can commit writes alone"),
-        _ => None,
-    }
-}
-
-/// Returns the minimum for a plain `cluster mode sync`, or `None` if any request might change the present one.
-fn kept_minimum(primary: &StatusResponse) -> Option<u32> {
-    match (primary.mode(), primary.min_in_sync) {
-        // Releases up to 0.3.0 do not report it.
-        (Mode::Sync, 0) => None,
-        (Mode::Sync, present) => Some(present),
-        _ => Some(1),
-    }
 }
 
 fn print(global: &GlobalArgs, value: impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<Exit> {
@@ -503,16 +456,5 @@ mod tests {
         assert_eq!(tried("primary", true, &[3]).unwrap(), ["a"]);
         assert!(tried("primary", true, &[]).unwrap_err().contains("cannot commit"));
         assert!(tried("primary", false, &[3]).unwrap_err().contains("switchover"));
-    }
-
-    #[test]
-    fn a_plain_change_to_mode_sync_never_lowers_the_minimum() {
-        let kept = |mode: &str, min_in_sync| {
-            kept_minimum(&StatusResponse { mode: mode.into(), min_in_sync, ..Default::default() })
-        };
-        assert_eq!(
-            [kept("sync", 2), kept("sync", 0), kept("quorum", 0), kept("quorum", 1)],
-            [Some(2), None, Some(1), Some(1)]
-        );
     }
 }

@@ -165,18 +165,17 @@ async fn until_caught_up(global: &GlobalArgs, node: u64, wait: Duration) -> anyh
     let mut has_told = false;
     loop {
         let (member, primary) = member(global, node).await?;
-        match member.caught_up {
-            Some(true) => return Ok(primary),
-            None => return Err(hint("the primary runs a release without this command".into(), "upgrade all nodes")),
-            Some(false) if began.elapsed() >= wait => {
-                let what = format!("node {node} has not caught up in time");
-                return Err(hint(what, "look at `mainstay status`, and run the command again"));
-            }
-            Some(false) if !std::mem::replace(&mut has_told, true) => {
-                output::eprint(format!("waiting until node {node} has caught up"));
-            }
-            Some(false) => tokio::time::sleep(POLL).await,
+        if member.caught_up == Some(true) {
+            return Ok(primary);
         }
+        if began.elapsed() >= wait {
+            let what = format!("node {node} has not caught up in time");
+            return Err(hint(what, "look at `mainstay status`, and run the command again"));
+        }
+        if !std::mem::replace(&mut has_told, true) {
+            output::eprint(format!("waiting until node {node} has caught up"));
+        }
+        tokio::time::sleep(POLL).await;
     }
 }
 

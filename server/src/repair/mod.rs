@@ -14,7 +14,6 @@ use mainstay_proto::v1::{ArchiveStatus, Member, PeerStatus};
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 use mainstay_status::format::text::{escaped, hex, shell_word};
-use mainstay_status::repository_address;
 use mainstay_tasks::spawn_blocking;
 use serde::Serialize;
 
@@ -492,7 +491,7 @@ fn last_resort(why: &str, archive: Option<&ArchiveStatus>, damage: &NodeDamage) 
         Some(a) => format!(
             "{why}: wait until `mainstay status` shows the same LSN for ARCHIVED and COMMIT, stop all nodes, run `mainstay \
              restore --repository {} --data NEW --to-latest`, and start one node with --data NEW",
-            shell_word(repository_address(a).unwrap_or("URL"))
+            shell_word(&a.address)
         ),
         None => format!(
             "{why} and no base backup: if you have a copy of the disk, pass the file from it with --from; otherwise, save \

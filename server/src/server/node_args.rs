@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Error, FromArgMatches};
-use mainstay_node::config::{ConfigKey, ConfigLayers, KEYS, OBSOLETE, ValueOrigin};
+use mainstay_node::config::{ConfigKey, ConfigLayers, KEYS, ValueOrigin};
 
 use crate::connect::TlsArgs;
 use crate::failure::usage;
@@ -38,8 +38,7 @@ fn help(key: &ConfigKey) -> String {
 
 impl Args for NodeArgs {
     fn augment_args(command: Command) -> Command {
-        let obsolete = OBSOLETE.iter().map(|o| Arg::new(o.path).long(o.flag).value_name("VALUE").hide(true));
-        let command = CommonArgs::augment_args(command).args(obsolete);
+        let command = CommonArgs::augment_args(command);
         let flags = KEYS.iter().filter_map(|key| Some((key, key.flag?)));
         flags.fold(command, |command, (key, flag)| {
             let arg = Arg::new(key.path).long(flag.name).help(help(key));
@@ -65,8 +64,7 @@ impl FromArgMatches for NodeArgs {
             };
             Some((key.path, flag.name, value?))
         };
-        let obsolete = OBSOLETE.iter().filter_map(|o| Some((o.path, o.flag, matches.get_one(o.path).cloned()?)));
-        let given = KEYS.iter().filter_map(value).chain(obsolete).collect();
+        let given = KEYS.iter().filter_map(value).collect();
         Ok(Self { common: CommonArgs::from_arg_matches(matches)?, given })
     }
 
@@ -163,13 +161,6 @@ mod tests {
         assert_eq!(l.get("listen.insecure").unwrap().text, "true");
         assert_eq!(l.get("storage.memory_limit").unwrap().text, "64MiB");
         assert_eq!(l.warnings().count(), 0);
-    }
-
-    #[test]
-    fn settings_of_earlier_releases_are_accepted() {
-        let notes: Vec<_> = layers(&["--primary", "2", "--set", "node.primary=2"]).unwrap().warnings().collect();
-        assert_eq!(notes.len(), 2);
-        assert!(notes.iter().all(|n| n.contains("node.primary") && n.contains("no longer needed")), "{notes:?}");
     }
 
     #[test]

@@ -31,7 +31,7 @@ mod zones;
 
 use mainstay_client::Client;
 use mainstay_proto::typed::Role;
-use mainstay_proto::v1::{ArchiveStatus, StatusResponse};
+use mainstay_proto::v1::StatusResponse;
 
 pub use failovers::failover_loss_text;
 pub use finding::{Finding, Kind, Level, attention};
@@ -70,12 +70,4 @@ fn chain(e: &dyn std::error::Error) -> String {
 pub fn primary(answers: &[EndpointResponse]) -> Option<(&str, &StatusResponse)> {
     let up = answers.iter().filter_map(|(e, r)| Some((e.as_str(), r.as_ref().ok()?)));
     up.filter(|(_, s)| s.role() == Role::Primary).max_by_key(|(_, s)| s.epoch)
-}
-
-/// Returns the URL that opens the repository of a node. Older releases leave out its options, and without `endpoint` it would name
-/// another bucket, in a public cloud. So for them, only a directory is known.
-#[must_use]
-pub fn repository_address(archive: &ArchiveStatus) -> Option<&str> {
-    let directory = archive.repository.starts_with("file:").then_some(&archive.repository);
-    Some(&archive.address).filter(|address| !address.is_empty()).or(directory).map(String::as_str)
 }

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use mainstay_backup::evidence::recovery::{FailureTime, Recovery, RecoveryMethod};
 use mainstay_backup::owner::ExpectedWrites;
-use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_proto::typed::{Mode, Part, Role};
@@ -296,14 +295,7 @@ impl Node {
 
     /// Reports the result of a drill of the backups as an event.
     pub fn record_drill(&self, drill: &v1::RecordDrillRequest) {
-        let v1::RecordDrillRequest { ref repository, failed, rpo_ms, rto_ms, only_listed } = *drill;
-        // Release 0.5.0 does not say whether it has restored the first repository.
-        let is_first = self
-            .archive
-            .settings
-            .repository()
-            .is_some_and(|own| RepositoryLocation::of(own.url()) == RepositoryLocation::of(repository));
-        let is_only_listed = only_listed || !is_first;
+        let v1::RecordDrillRequest { ref repository, failed, rpo_ms, rto_ms, only_listed: is_only_listed } = *drill;
         let figure = |ms: Option<u64>| ms.map_or_else(|| "unknown".to_owned(), millis_up);
         let (kind, text) = match failed {
             true => (Kind::DrillFailed, format!("a drill could not restore {repository}")),

@@ -21,7 +21,7 @@ pub use hook::{EventFilter, Hook};
 pub use loss_bound::{check_bound, check_max_lag, parse_loss, parse_max_lag};
 pub use origin::ValueOrigin;
 pub use rules::loopback_only;
-pub use schema::{ConfigKey, Flag, OBSOLETE, ObsoleteKey};
+pub use schema::{ConfigKey, Flag};
 pub use settings::{BackupConfig, Config, KEYS};
 pub use shared::{COPY, COPY_KEEP, KEEP, REPOSITORY, TextValues, default_text};
 pub use sources::{ConfigLayers, SourcedValue};

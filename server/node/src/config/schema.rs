@@ -65,24 +65,6 @@ impl ConfigKey {
 /// Prefix of the environment variables that set configuration keys.
 pub(super) const VARIABLE_PREFIX: &str = "MAINSTAY__";
 
-/// A key of an earlier release that has no effect anymore.
-#[derive(Clone, Copy, Debug)]
-pub struct ObsoleteKey {
-    /// Full name: `section.name`.
-    pub path: &'static str,
-    /// The flag of `mainstay server` that set it, without dashes.
-    pub flag: &'static str,
-    /// Why it is no longer needed.
-    pub why: &'static str,
-}
-
-/// Keys that are accepted and ignored, so that the files and scripts of every release keep working.
-pub const OBSOLETE: &[ObsoleteKey] = &[ObsoleteKey {
-    path: "node.primary",
-    flag: "primary",
-    why: "the nodes choose their primary; `mainstay cluster switchover --to N` moves it",
-}];
-
 pub(super) fn find(path: &str) -> Option<&'static ConfigKey> {
     KEYS.iter().find(|k| k.path == path)
 }

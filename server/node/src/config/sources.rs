@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::hook::HIDDEN;
-use super::schema::{OBSOLETE, VARIABLE_PREFIX, find, nearest};
+use super::schema::{VARIABLE_PREFIX, find, nearest};
 use super::syntax::without_secrets;
 use super::{ConfigError, KEYS, ValueOrigin};
 
@@ -25,7 +25,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct ConfigLayers {
     values: BTreeMap<&'static str, SourcedValue>,
-    /// What to tell the user about settings and variables that have no effect.
+    /// What to tell the user about variables that have no effect.
     notes: Vec<String>,
 }
 
@@ -38,7 +38,7 @@ impl ConfigLayers {
         Self { values, notes: Vec::new() }
     }
 
-    /// Returns a warning for each setting or variable that has no effect, and each duration that may not mean what its author intended.
+    /// Returns a warning for each variable that has no effect, and each duration that may not mean what its author intended.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
         self.notes.iter().cloned().chain(self.values.iter().filter_map(|(path, value)| {
             // A schedule has this word before its duration.
@@ -86,10 +86,6 @@ impl ConfigLayers {
     /// # Errors
     /// `UnknownKey`: there is no such key.
     pub fn set(&mut self, path: &str, text: String, origin: ValueOrigin) -> Result<(), ConfigError> {
-        if let Some(obsolete) = OBSOLETE.iter().find(|o| o.path == path) {
-            self.notes.push(format!("{path} ({origin}) is no longer needed: {}", obsolete.why));
-            return Ok(());
-        }
         let Some(key) = find(path) else {
             return Err(ConfigError::UnknownKey { key: path.to_owned(), origin, nearest: nearest(path) });
         };

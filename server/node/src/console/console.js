@@ -454,7 +454,7 @@ function showCharts() {
   const silent = state.view.members.filter((m) => m.role && recent.length === 3 && !recent.some((p) => p.nodes.includes(m.id)));
   $("unreported").hidden = !silent.length;
   setText("unreported", `The charts lack the samples of ${silent.map((m) => `node ${m.id}`).join(" and ")}. ` +
-    "A node has none if it has just started or runs an older release, and they do not line up if its clock is wrong.");
+    "A node has none if it has just started, and they do not line up if its clock is wrong.");
 }
 
 function showTrend({ points, step_us: step }) {
@@ -695,8 +695,6 @@ async function showFolder(prefix) {
   $("prefix").value = readable(prefix);
   const usage = await request(`v1/usage?${query}`, { raw: true }).catch((error) => ({ error, children: [] }));
   if (!isNewest()) return;
-  // The primary runs an older release.
-  if (usage.error?.status === 404) return listKeys();
   $("path").replaceChildren(...path(prefix));
   $("children").tBodies[0].replaceChildren(...usage.children.map((child) => childRow(child, prefix, usage.total.stored_bytes)));
   $("children").hidden = !usage.children.length;
@@ -765,8 +763,7 @@ async function showHistory(keys, isNewest) {
   const query = `${keys.isPrefix ? "prefix" : "key"}=${encode(keys.bytes)}&limit=${CHANGES_SHOWN}`;
   const found = await request(`v1/history?${query}`, { raw: true }).catch((error) => ({ error }));
   if (!isNewest()) return;
-  const isOld = state.view.members.some((m) => m.role === "primary" && m.id !== state.view.node) && found.error?.status === 404;
-  if (found.error) return setMessage("history-note", `The history cannot be read: ${isOld ? "the primary runs an older release; use `mainstay history`" : why(found.error)}`);
+  if (found.error) return setMessage("history-note", `The history cannot be read: ${why(found.error)}`);
   const { changes, more, complete_since_us: since } = found;
   $("history").tBodies[0].replaceChildren(...changes.map((change) => changeRow(keys, change, since)));
   $("history").hidden = !changes.length;
@@ -825,7 +822,7 @@ function showTraffic() {
     $(`no-${id}`).hidden = all.length > 0;
   }
   $("traffic-note").hidden = !missing.length;
-  setText("traffic-note", `These lists lack ${visible("", missing.join(" and "))}. A node reports nothing if it is down or runs an older release.`);
+  setText("traffic-note", `These lists lack ${visible("", missing.join(" and "))}. A node reports nothing if it is down.`);
   $("more-traffic").hidden = Math.max(busiest.length, slow.length) <= TRAFFIC_SHOWN;
   setText("all-traffic", state.showsAllTraffic ? "Show fewer" : "Show all");
 }

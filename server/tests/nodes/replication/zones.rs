@@ -74,7 +74,11 @@ async fn a_primary_without_enough_copies_is_an_outage_that_the_printed_command_e
     let endpoints = cluster.endpoint_list();
     says(&endpoints, "Survives the loss of any one zone now").await;
     let set_minimum = |n| succeed(&["cluster", "mode", "sync", "--min-in-sync", n, "--endpoints", &endpoints]);
-    assert!(set_minimum("0").contains("warning: --min-in-sync 0 counts as 1"));
+    for (mode, minimum, says) in [("sync", "0", "0 is not in 1.."), ("quorum", "2", "only to mode sync")] {
+        let out = mainstay(&["cluster", "mode", mode, "--min-in-sync", minimum, "--endpoints", &endpoints]);
+        check_refusal(&out, mode, 2, &[says]);
+    }
+    set_minimum("1");
     let changed = set_minimum("3");
     assert!(
         changed.contains("mode sync --min-in-sync 3") && changed.contains("worse outcome; writes: stop"),
