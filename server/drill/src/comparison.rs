@@ -1,4 +1,4 @@
-//! Compares a report with an earlier one. Both are read as JSON, so the earlier one may come from any release.
+//! Compares a report with an earlier one. Both are read as JSON, so the earlier one may come from another release.
 
 #![expect(clippy::disallowed_methods, reason = "the drill is an outside observer with a report of its own")]
 
@@ -10,8 +10,7 @@ use anyhow::{Context, ensure};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::Scenario;
-use super::report::SCHEMA;
+use super::report::{METHOD, SCHEMA};
 
 /// Maximum size of an earlier report.
 const BYTES_MAX: u64 = 256 << 20;
@@ -31,13 +30,7 @@ struct Measure {
 const MEASURES: [Measure; 9] = [
     Measure { name: "lost writes", unit: "", pointers: &["/rpo/writes", "/lost"], least: 50.0 },
     Measure { name: "RPO", unit: "s", pointers: &["/rpo/seconds", "/rpo/measured_s"], least: 0.1 },
-    Measure {
-        name: "outage",
-        unit: "s",
-        // Older reports have only its parts.
-        pointers: &["/outage_s", "/recovery_s", "/rto/sustained_s", "/rto/longest_gap_after_s"],
-        least: 0.1,
-    },
+    Measure { name: "outage", unit: "s", pointers: &["/outage_s"], least: 0.1 },
     Measure {
         name: "first write",
         unit: "s",
@@ -91,10 +84,6 @@ pub struct ReportComparison {
     pub(crate) unchanged: usize,
     /// Scenarios that only one of the reports has.
     pub(crate) unmatched: Vec<String>,
-    /// Figures that the releases measure in different ways.
-    pub(crate) not_comparable: Vec<String>,
-    /// Whether only one of the reports has its `options`.
-    pub(crate) lacks_options: bool,
     /// Settings that differ between the reports.
     pub(crate) other_conditions: Vec<&'static str>,
 }
@@ -116,15 +105,20 @@ pub(crate) struct FigureChange {
 pub fn read(path: &Path) -> anyhow::Result<Value> {
     let path = if path.is_dir() { &path.join("report.json") } else { path };
     let name = path.display();
-    let mut text = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut text));
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
     read.with_context(|| format!("cannot read {name}"))?;
-    let json = mainstay_status::format::file::decode(&text).unwrap_or_default();
+    let json = mainstay_status::format::file::decode(&bytes).unwrap_or_default();
     let report = serde_json::from_str(&json).with_context(|| format!("{name} is not the report.json of a drill"))?;
     ensure!(!scenarios(&report).is_empty(), "{name} is not the report.json of a drill, or has no run to compare");
     // The output of `-o json` has no number.
     let is_known = report.get("schema").is_none_or(|schema| *schema == SCHEMA);
     ensure!(is_known, "{name} is the report of a newer release");
+    ensure!(
+        report.get("method").is_some_and(|method| *method == METHOD),
+        "{name} is the report of version {}, which measures in another way; run the drill again for a new baseline",
+        text(&report, "version")
+    );
     Ok(report)
 }
 
@@ -156,17 +150,6 @@ impl Measure {
         runs.iter().try_fold(0.0, |worst: f64, run| Some(worst.max(of(run)?)))
     }
 
-    /// Whether releases up to 0.7.0 understated this figure of a run. They missed lost writes, struck at any time between two uploads,
-    /// and left out the stall of `two-sites`. A new loss where none is allowed is still a change.
-    fn was_too_low(&self, run: &Value, figure: f64) -> bool {
-        match self.name {
-            "lost writes" | "RPO" => {
-                run.pointer("/objectives/allowed_loss").is_some_and(|allowed| allowed == "tail" || figure > 0.0)
-            }
-            _ => text(run, "scenario") == Scenario::TwoSites.as_str(),
-        }
-    }
-
     fn has_changed(&self, old: f64, new: f64) -> bool {
         let (less, more) = (old.min(new), old.max(new));
         (less == 0.0 && more > 0.0) || more - less >= self.least.max(NOISE * less)
@@ -191,8 +174,6 @@ pub fn compare(old: &Value, new: &Value) -> ReportComparison {
         changes: Vec::new(),
         unchanged: 0,
         unmatched: names.filter(|name| before.contains_key(*name) != after.contains_key(*name)).cloned().collect(),
-        not_comparable: Vec::new(),
-        lacks_options: old.get("options").is_some() != new.get("options").is_some(),
         other_conditions: Vec::new(),
     };
     let differs = |pointer: &str| old.pointer(pointer) != new.pointer(pointer);
@@ -216,12 +197,6 @@ pub fn compare(old: &Value, new: &Value) -> ReportComparison {
             match (was, is) {
                 (None, None) => {}
                 (Some(was), Some(is)) if !measure.has_changed(was, is) => out.unchanged += 1,
-                (Some(was), Some(_))
-                    if differs("/method") && old_runs.iter().any(|run| measure.was_too_low(run, was)) =>
-                {
-                    let [was, is] = [Some(was), is].map(|figure| measure.text(figure));
-                    out.not_comparable.push(format!("{} of {scenario} ({was}, now {is})", measure.name));
-                }
                 // A time is missing if that step of the recovery did not happen.
                 _ => {
                     add(measure.name, measure.text(was), measure.text(is), is.is_some() && (was.is_none() || is < was))
@@ -256,31 +231,20 @@ mod tests {
     }
 
     #[test]
-    fn a_corrected_figure_is_no_regression() {
-        let report = |method: Option<u32>, tail, forbidden, stall_s| {
-            let mut runs = [run("region-loss", "pass", tail, None), run("two-sites", "pass", forbidden, Some(stall_s))];
-            runs[0]["objectives"] = json!({ "allowed_loss": "tail" });
-            runs[1]["objectives"] = json!({ "allowed_loss": "nothing" });
-            json!({ "method": method, "runs": runs })
-        };
-        let new = report(Some(2), 374, 1, 3.0);
-        let compared = compare(&report(None, 243, 0, 1.0), &new);
-        assert_eq!(measures(&compared), [("two-sites quorum", "lost writes")]);
-        assert_eq!(
-            compared.not_comparable,
-            [
-                "lost writes of region-loss quorum (243, now 374)",
-                "first write of two-sites quorum (1.00 s, now 3.00 s)"
-            ]
-        );
-        assert_eq!(compare(&report(Some(2), 243, 0, 1.0), &new).changes.len(), 3);
+    fn a_report_that_was_measured_in_another_way_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        for (method, is_accepted) in [(None, false), (Some(METHOD), true), (Some(METHOD + 1), false)] {
+            let report = json!({ "method": method, "runs": [run("partition", "pass", 0, None)] });
+            std::fs::write(dir.path().join("report.json"), report.to_string()).unwrap();
+            assert_eq!(read(dir.path()).is_ok(), is_accepted, "{method:?}");
+        }
     }
 
     #[test]
     fn the_judged_outage_and_the_options_are_compared() {
         let mut old =
             json!({ "runs": [run("partition", "pass", 0, Some(1.0))], "options": { "archive_interval_ms": 1000 } });
-        old["runs"][0]["recovery_s"] = json!(1.1);
+        old["runs"][0]["outage_s"] = json!(1.1);
         let mut new = old.clone();
         new["runs"][0]["outage_s"] = json!(11.7);
         new["runs"][0]["max_lag"] = json!("1s");

@@ -113,7 +113,6 @@ fn an_async_primary_that_crashes_is_restarted_and_loses_nothing() {
     has_passed(code, &report);
     let step = &report["runs"][0]["steps"][0];
     assert!(step["name"] == "wait for the operator" && step["seconds"].as_f64() >= Some(2.0), "{report:#}");
-    assert_eq!(report["summary"][0].get("loss_rate_at_most"), Some(&serde_json::Value::Null));
 }
 
 #[test]

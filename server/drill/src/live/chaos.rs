@@ -105,8 +105,6 @@ pub struct ChaosReport {
     pub(crate) cluster: String,
     pub(crate) mode: String,
     seed: u64,
-    /// Always `null`: the faults of a drill are no random sample of real ones. Programs may still read the field.
-    loss_rate_at_most: (),
     pub summary: Vec<FaultSummary>,
     faults: VecDeque<FaultReport>,
     #[serde(flatten)]
@@ -377,7 +375,6 @@ impl<'a> ChaosRun<'a> {
             cluster: primary.cluster_id.clone(),
             mode: primary.mode.clone(),
             seed: self.options.seed,
-            loss_rate_at_most: (),
             summary,
             faults: self.faults,
             measured,

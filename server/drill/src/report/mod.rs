@@ -19,11 +19,11 @@ use super::strategies::StrategySummary;
 use super::verdict::{Objectives, Verdict};
 use super::{DrillOptions, Scenario};
 
-/// Version of the report. Increase it when a field is removed or changes meaning.
+/// Version of the report. Increase it when a field that the manual names is removed or changes meaning.
 pub(super) const SCHEMA: u32 = 1;
 
-/// Version of the way in which the drill measures. Reports of 0.7.0 and earlier have none.
-const METHOD: u32 = 2;
+/// Version of the way in which the drill measures. Only reports with the same one can be compared.
+pub(super) const METHOD: u32 = 2;
 
 /// The result of a drill: all its runs.
 #[derive(Debug, Serialize)]
@@ -373,8 +373,6 @@ pub(crate) struct ScenarioSummary {
     pub(crate) runs: usize,
     pub(crate) faults: usize,
     pub(crate) runs_with_loss: usize,
-    /// Always `null`: the faults of a drill are no random sample of real ones. Programs may still read the field.
-    loss_rate_at_most: (),
     pub(crate) first_write_median_s: Option<f64>,
     pub(crate) first_write_max_s: Option<f64>,
 }
@@ -395,7 +393,6 @@ pub(super) fn summary(runs: &[RunReport]) -> Vec<ScenarioSummary> {
             runs: runs.len(),
             faults: clocks.len(),
             runs_with_loss: with_loss,
-            loss_rate_at_most: (),
             first_write_median_s: first_write.get(first_write.len() / 2).copied(),
             first_write_max_s: first_write.last().copied(),
         }

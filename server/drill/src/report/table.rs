@@ -253,9 +253,7 @@ pub(crate) fn restore(r: &RestoreReport) -> Table {
             "no running cluster at --endpoints has said what is missing, so the age stands in for the RPO".to_owned(),
         );
     } else if r.rpo_basis == RpoBasis::Cluster && !r.is_recorded {
-        table
-            .remarks
-            .push("the cluster has not recorded this drill, which takes release 0.5.0 and the role backup".to_owned());
+        table.remarks.push("the cluster has not recorded this drill, which takes the role backup".to_owned());
     }
     if r.is_recorded && r.is_only_listed {
         let why = "it has not restored the cluster's first repository at that URL";
@@ -282,18 +280,6 @@ pub(crate) fn changes(c: &ReportComparison) -> Table {
     )];
     if !c.unmatched.is_empty() {
         remarks.push(format!("in only one of the reports: {}", c.unmatched.join("; ")));
-    }
-    if !c.not_comparable.is_empty() {
-        remarks.push(format!(
-            "not compared, because {} measured them differently: {}",
-            c.old_version,
-            c.not_comparable.join("; ")
-        ));
-    }
-    if c.lacks_options {
-        remarks.push(
-            "one report does not record all its options, such as --archive-interval-ms, so they may differ".to_owned(),
-        );
     }
     if !c.other_conditions.is_empty() {
         remarks.push(format!("the drills ran under different conditions: {}", c.other_conditions.join(", ")));
