@@ -443,17 +443,9 @@ impl Repository {
     /// Those of [`Repository::check_present`], or an error of the store.
     pub async fn add_recovery(&self, recovery: &Recovery) -> Result<()> {
         self.check_present(recovery.cluster).await?;
-        let whole = recovery.clone().into_archived();
-        // Releases up to 0.7.0 skip a version that states a precision, so they get one without it.
-        let tries = whole.tries.clone().map(|tries| EarlierAttempts { failed_precision_us: None, ..tries });
-        let plain =
-            Some(Recovery { failed_precision_us: None, tries, ..whole.clone() }).filter(|plain| *plain != whole);
-        for recovery in [whole].into_iter().chain(plain) {
-            let doc = RecoveryDoc { format: FORMAT, recovery };
-            let name = ObjectName::Recovery(ContentHash::of(&doc.encode(&ObjectName::Repo)?));
-            create_document(&self.access().await?, &name, &doc).await?;
-        }
-        Ok(())
+        let doc = RecoveryDoc { format: FORMAT, recovery: recovery.clone().into_archived() };
+        let name = ObjectName::Recovery(ContentHash::of(&doc.encode(&ObjectName::Repo)?));
+        create_document(&self.access().await?, &name, &doc).await.map(drop)
     }
 
     /// Returns the records of all recoveries, oldest first, and why some objects cannot be read.

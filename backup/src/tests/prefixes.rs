@@ -199,7 +199,7 @@ async fn a_series_of_deletes_is_followed_across_a_base_backup() {
 }
 
 #[tokio::test]
-async fn neither_the_marker_of_a_directory_nor_one_removed_key_is_chosen_but_both_are_named() {
+async fn neither_the_marker_of_a_directory_nor_one_removed_key_is_chosen() {
     let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
     world.put(&rng, ["a/", "a/1", "b/1"].map(str::to_owned).into_iter());
     world.delete("a/", "a0");
@@ -208,10 +208,7 @@ async fn neither_the_marker_of_a_directory_nor_one_removed_key_is_chosen_but_bot
     archive_all(&store, &world.history, primary(1), 100).await;
     let plan = plan_keys(&repository(&store), Target::Before("a/"), None, Some("a/")).await.unwrap();
     let notes = plan.notes.join("; ");
-    assert!(
-        plan.landing_lsn == Lsn(1) && notes.contains("there, at LSN 4") && notes.contains("key at LSN 3"),
-        "{plan}"
-    );
+    assert!(plan.landing_lsn == Lsn(1) && notes.contains("there, at LSN 4"), "{plan}");
     let as_key = plan_keys(&repository(&store), Target::Before("a/"), None, None).await.unwrap();
     assert_eq!(as_key.landing_lsn, Lsn(2));
 }
@@ -239,7 +236,7 @@ async fn before_names_the_choice_of_the_previous_release_and_tells_clients_from_
     for prefix in [None, Some("a/")] {
         let plan = plan_keys(&repository(&store), Target::Before("a/"), None, prefix).await.unwrap();
         let says = |all: &[String], text: &str| matches!(all, [one] if one.contains(text));
-        assert!(plan.target.contains("at LSN 3 (") && says(&plan.notes, "the range delete at LSN 2 ("), "{plan}");
+        assert!(plan.target.contains("at LSN 3 (") && plan.notes.is_empty(), "{plan}");
         assert!(says(&plan.problems, "a link has removed several keys there at LSN 6"), "{plan}");
     }
 }

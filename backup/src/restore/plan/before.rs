@@ -41,8 +41,8 @@ impl FoundWrite {
         Self::new(lsn, ts, if matches!(kind, ChangeKind::Put) { "change of" } else { "delete of" })
     }
 
-    /// Picks the delete under a prefix. `is_complete` says whether the search has reached the start of the archive.
-    fn of_prefix(search: &ChangeSearch, is_complete: bool) -> Option<Self> {
+    /// Picks the delete under a prefix.
+    fn of_prefix(search: &ChangeSearch) -> Option<Self> {
         let removals = search.removals()?;
         let chosen = removals.of_client().or_else(|| removals.of_link())?;
         let mut found = Self::new(chosen.deletes.lsn, chosen.deletes.ts, "delete of keys under");
@@ -68,19 +68,6 @@ impl FoundWrite {
         if let Some(later) = removals.of_one_key().filter(|later| later.deletes.lsn > found.lsn) {
             found.notes.push(format!("a later delete of several keys has removed only one there, at {}", name(later)));
         }
-        found.notes.extend(match removals.of_range() {
-            _ if search.changed().is_some_and(|change| change.lsn == found.lsn) => None,
-            _ if search.has_existed() => Some(match search.changed() {
-                Some(KeyChange { lsn, ts, .. }) => {
-                    format!("release 0.5.0 would choose the change of that very key at LSN {lsn} ({})", utc(ts))
-                }
-                None => "release 0.5.0 would choose the last change of that very key".to_owned(),
-            }),
-            Some(range) if range.deletes.lsn == found.lsn => None,
-            Some(range) => Some(format!("release 0.5.0 would choose the range delete at {}", name(range))),
-            None if is_complete => None,
-            None => Some("release 0.5.0 would search the rest of the archive for a range delete".to_owned()),
-        });
         Some(found)
     }
 }
@@ -149,7 +136,7 @@ impl Planner {
         // Some programs mark a directory with a key of the same name.
         let mut search = ChangeSearch::new(key.as_bytes(), is_prefix && key.ends_with(['/', ':']));
         let (mut upto, mut unread) = (Lsn::MAX, Some(Error::NoBase { timeline: history.timeline }));
-        let (mut doubt, mut is_complete) = (None, true);
+        let mut doubt = None;
         while !search.has_ended() && upto > Lsn::ZERO && (upto > after || search.needs_state()) {
             self.forget_log();
             let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
@@ -175,7 +162,7 @@ impl Planner {
             }
             (upto, unread) = (base.at.lsn, self.lost_base_error(&base).filter(|_| search.needs_state()));
             if is_prefix && !search.needs_state() && search.removals().is_some_and(|r| r.of_client().is_some()) {
-                is_complete = self.look_further(history, &mut search.prefix, &base).await?;
+                self.look_further(history, &mut search.prefix, &base).await?;
                 break;
             }
         }
@@ -183,7 +170,7 @@ impl Planner {
         if removals.is_some_and(|removals| removals.has_failed() && removals.of_client().is_none()) {
             return Err(Error::SeveralTargets(format!("{key} is no key, and too many deletes concern that prefix")));
         }
-        let mut removed = FoundWrite::of_prefix(&search, is_complete);
+        let mut removed = FoundWrite::of_prefix(&search);
         removed.iter_mut().for_each(|found| found.warnings.extend(doubt.take()));
         match (removed.or(search.changed().map(FoundWrite::of_key)), unread) {
             (None, Some(error)) => Err(error),
@@ -209,18 +196,16 @@ impl Planner {
         }
     }
 
-    /// Reads a little of the log before a base backup, for what is to be said about the answer: where its series of deletes has
-    /// begun, and which range delete was the last one. Returns whether nothing older is left.
+    /// Reads a little of the log before a base backup, to learn whether the answer ends a series of deletes, and where that began.
     async fn look_further(
         &mut self,
         history: &TimelineHistory,
         removals: &mut RemovalSearch,
         from: &BaseSummary,
-    ) -> Result<bool> {
-        let Some(chosen) = removals.of_client().map(|removal| removal.deletes.clone()) else { return Ok(false) };
-        let is_series_open =
+    ) -> Result<()> {
+        let Some(chosen) = removals.of_client().map(|removal| removal.deletes.clone()) else { return Ok(()) };
+        let is_open =
             |removals: &RemovalSearch, at| removals.series(&chosen).open_since().is_some_and(|since| since <= at);
-        let is_open = |removals: &RemovalSearch, at| removals.of_range().is_none() || is_series_open(removals, at);
         let (mut upto, mut at, mut budget) = (from.at.lsn, from.at.ts, FURTHER_BYTES);
         while upto > Lsn::ZERO && is_open(removals, at) {
             let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
@@ -232,10 +217,10 @@ impl Planner {
                     budget > 0
                 };
                 // A series that is known to be one is followed to its beginning.
-                let must_continue = is_series_open(removals, at) && removals.series(&chosen).first.lsn < chosen.lsn;
+                let must_continue = removals.series(&chosen).first.lsn < chosen.lsn;
                 let count = slices.iter().rev().take_while(fits).count().max(usize::from(must_continue));
                 if count == 0 {
-                    return Ok(false);
+                    return Ok(());
                 }
                 let next = slices.split_off(slices.len() - count).into_iter().rev().collect();
                 let mut objects = fetch_ahead(self.access.clone(), next);
@@ -252,7 +237,7 @@ impl Planner {
             }
             upto = base.at.lsn;
         }
-        Ok(true)
+        Ok(())
     }
 }
 

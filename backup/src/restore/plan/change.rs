@@ -79,11 +79,6 @@ impl ChangeSearch {
         self.has_existed && !self.prefers_prefix
     }
 
-    /// Whether the text was seen as a key.
-    pub(super) const fn has_existed(&self) -> bool {
-        self.has_existed
-    }
-
     /// Whether the last change of the key is known, and is the answer.
     pub(super) const fn has_ended(&self) -> bool {
         self.changed.is_some() && self.is_key()

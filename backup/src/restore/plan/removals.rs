@@ -177,7 +177,7 @@ impl RemovalSearch {
             self.count_in(view, open.into_iter().collect())?;
         }
         (self.decided, self.bytes) = (self.followed, 0);
-        if let Some(chosen) = self.of_client().filter(|_| self.of_range().is_some()) {
+        if let Some(chosen) = self.of_client() {
             self.final_before = self.series(&chosen.deletes).open_since().unwrap_or(CommitTs(u64::MAX));
         }
         Ok(())
@@ -230,11 +230,6 @@ impl RemovalSearch {
     /// Returns the last write of a client that deleted several keys, but removed only one under the prefix.
     pub(super) fn of_one_key(&self) -> Option<&Removal> {
         self.all.iter().take(self.decided).find(|removal| removal.single_keys == 1 && !removal.is_from_link)
-    }
-
-    /// Returns the last range delete that removed a key.
-    pub(super) fn of_range(&self) -> Option<&Removal> {
-        self.newest(Removal::is_range)
     }
 
     /// Returns as much as was seen of the series that ends with a removal.
