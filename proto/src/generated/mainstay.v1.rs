@@ -150,7 +150,7 @@ pub struct DeleteRange {
 pub struct Condition {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// Instead of `expect`: a range of keys, which starts at `key`, is unchanged. Releases up to 0.7.0 reject this with BAD_REQUEST.
+    /// Instead of `expect`: a range of keys, which starts at `key`, is unchanged.
     #[prost(message, optional, tag = "5")]
     pub range: ::core::option::Option<ScannedRange>,
     #[prost(oneof = "condition::Expect", tags = "2, 3, 4")]
@@ -205,11 +205,11 @@ pub struct WriteRequest {
     #[prost(uint64, tag = "5")]
     pub sequence: u64,
     /// Also wait until no failover can lose the write. That makes a difference only in mode async, where the write must then be on
-    /// a majority of the nodes with data. Releases up to 0.3.0 ignore this field, so check `level` in the response.
+    /// a majority of the nodes with data.
     #[prost(bool, tag = "6")]
     pub replicated: bool,
     /// Number of earlier attempts of this write whose outcome is unknown. They may still be on their way. If the node refuses this
-    /// attempt because of a key or a lease, it makes sure that none of them is executed later. Releases up to 0.4.0 ignore this field.
+    /// attempt because of a key or a lease, it makes sure that none of them is executed later.
     #[prost(uint32, tag = "7")]
     pub unanswered: u32,
 }
@@ -369,7 +369,7 @@ pub struct HistoryRequest {
     /// Maximum number of changes, up to 10000. 0 means 1000. The newest ones are returned.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
-    /// Return all deletes of one write as one change. Releases up to 0.4.0 ignore this field.
+    /// Return all deletes of one write as one change.
     #[prost(bool, tag = "5")]
     pub group_deletes: bool,
 }
@@ -483,7 +483,7 @@ pub struct WatchRequest {
     #[prost(uint64, tag = "3")]
     pub to_lsn: u64,
     /// To resume a watch: `history` of its last event. The watch fails with LOG_GONE if the cluster no longer has that history,
-    /// for example because its disks were rolled back. Releases up to 0.4.0 ignore this field.
+    /// for example because its disks were rolled back.
     #[prost(bytes = "bytes", tag = "4")]
     pub history: ::prost::bytes::Bytes,
 }
@@ -813,7 +813,7 @@ pub mod kv_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns the prefixes and keys on the next level of a prefix that take the most space on the node that answers. The caller must
-        /// be allowed to scan the prefix. Releases up to 0.7.0 do not know this call.
+        /// be allowed to scan the prefix.
         pub async fn usage(
             &mut self,
             request: impl tonic::IntoRequest<super::UsageRequest>,
@@ -988,7 +988,7 @@ pub mod kv_server {
             request: tonic::Request<super::HistoryRequest>,
         ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status>;
         /// Returns the prefixes and keys on the next level of a prefix that take the most space on the node that answers. The caller must
-        /// be allowed to scan the prefix. Releases up to 0.7.0 do not know this call.
+        /// be allowed to scan the prefix.
         async fn usage(
             &self,
             request: tonic::Request<super::UsageRequest>,
@@ -1923,7 +1923,7 @@ pub struct FollowStart {
     /// The reader has not compared any key yet, so it needs the list of conflicts.
     #[prost(bool, tag = "7")]
     pub wants_conflicts: bool,
-    /// The chain hash of that record. Release 0.3.0 sends neither this nor the following fields.
+    /// The chain hash of that record.
     #[prost(bytes = "bytes", tag = "8")]
     pub chain: ::prost::bytes::Bytes,
     /// The origins that the sender had up to that record.
@@ -3385,7 +3385,7 @@ pub struct StandbyStatus {
     /// Why the last look at the archive failed, if it did.
     #[prost(string, tag = "3")]
     pub last_error: ::prost::alloc::string::String,
-    /// Whether this node understands `exercise` in a `PromoteRequest`. Older nodes would take over the cluster.
+    /// Always true. The client of 0.8.0 asks for an exercise only then.
     #[prost(bool, tag = "4")]
     pub can_exercise: bool,
     /// For how long the archive has not grown. Absent until this node has caught up.
@@ -3537,7 +3537,7 @@ pub struct ArchiveStatus {
     /// On a primary: archived writes that a takeover of the last day has left behind, with the command that gets them.
     #[prost(string, repeated, tag = "25")]
     pub left_behind: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// On a primary: the figure that is compared with `rpo_ms`. Absent before release 0.6.0.
+    /// On a primary: the figure that is compared with `rpo_ms`.
     #[prost(message, optional, tag = "26")]
     pub exposure: ::core::option::Option<Exposure>,
     /// On a primary: a sentence for each background duty that keeps failing, such as a prune.
@@ -3670,13 +3670,16 @@ pub struct PromoteRequest {
     #[prost(uint64, optional, tag = "5")]
     pub failed_at_precision_us: ::core::option::Option<u64>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromoteResponse {
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
     /// Whether acknowledged writes may be lost. If so, a new timeline has started.
     #[prost(bool, tag = "2")]
     pub lossy: bool,
+    /// What else the operator should know, such as the settings of the old cluster that a standby lacks.
+    #[prost(string, repeated, tag = "3")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SwitchOverRequest {
@@ -4545,7 +4548,7 @@ pub mod admin_client {
             self.inner.unary(req, path, codec).await
         }
         /// Returns the busiest keys and the recent slow requests of this node. The response contains keys, so the caller must be allowed
-        /// to read all keys. Releases up to 0.7.0 do not know this call.
+        /// to read all keys.
         pub async fn traffic(
             &mut self,
             request: impl tonic::IntoRequest<super::TrafficRequest>,
@@ -4746,7 +4749,7 @@ pub mod admin_server {
             tonic::Status,
         >;
         /// Returns the busiest keys and the recent slow requests of this node. The response contains keys, so the caller must be allowed
-        /// to read all keys. Releases up to 0.7.0 do not know this call.
+        /// to read all keys.
         async fn traffic(
             &self,
             request: tonic::Request<super::TrafficRequest>,
@@ -5708,7 +5711,7 @@ pub struct ListUsersResponse {
     /// The current timeline.
     #[prost(uint64, tag = "3")]
     pub timeline: u64,
-    /// The role of a certificate whose name is no user, or empty if it has none. Releases up to 0.4.0 leave it out.
+    /// The role of a certificate whose name is no user, or empty if it has none.
     #[prost(string, optional, tag = "4")]
     pub certificate_role: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -6770,7 +6773,7 @@ pub struct HeartbeatReply {
     /// Whether the disk is too slow for an election.
     #[prost(bool, tag = "10")]
     pub disk_slow: bool,
-    /// The members that answer the probes of this node. Absent from nodes before 0.8.0, which probe only without a primary.
+    /// The members that answer the probes of this node.
     #[prost(message, optional, tag = "11")]
     pub reaches: ::core::option::Option<Disks>,
     /// Whether some of its tables are still in a repository, after an instant restore.
@@ -6855,9 +6858,6 @@ pub struct Hello {
     pub last: ::core::option::Option<LogPosition>,
     #[prost(uint64, tag = "8")]
     pub commit_lsn: u64,
-    /// How often the replica has been started.
-    #[prost(uint64, tag = "9")]
-    pub starts: u64,
     /// Where the epoch of `last` begins in the log of the replica, or 0 if it does not say.
     #[prost(uint64, tag = "10")]
     pub last_epoch_start: u64,
@@ -6881,9 +6881,6 @@ pub struct ReplicaAck {
     pub durable_lsn: u64,
     #[prost(uint64, tag = "3")]
     pub applied_lsn: u64,
-    /// The value of `sent_at_us` in the newest message from the primary.
-    #[prost(uint64, tag = "4")]
-    pub sent_at_us: u64,
     /// The replica's monotonic clock.
     #[prost(uint64, tag = "5")]
     pub time_ns: u64,
@@ -6992,16 +6989,10 @@ pub struct CheckpointStart {
     pub position: ::core::option::Option<LogPosition>,
     #[prost(bytes = "bytes", tag = "2")]
     pub manifest: ::prost::bytes::Bytes,
-    /// Size of all tables, including those that are not sent.
-    #[prost(uint64, tag = "3")]
-    pub total_bytes: u64,
     #[prost(bytes = "bytes", tag = "4")]
     pub cluster_id: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "5")]
     pub timeline: u64,
-    /// End of the primary's log at the start of the transfer.
-    #[prost(uint64, tag = "6")]
-    pub end_lsn: u64,
     /// The first record of each of the newest epochs in the primary's log.
     #[prost(message, repeated, tag = "7")]
     pub epochs: ::prost::alloc::vec::Vec<LogEnd>,
@@ -7070,7 +7061,7 @@ pub mod peer_client {
     /// Communication between the nodes of a cluster. `replication/src/core` defines what the messages mean.
     ///
     /// Every message that is sent begins with field 2047, which is not part of its definition: the CRC-32 of all bytes after it, as
-    /// fixed32. A message whose bytes have changed ends the connection. The first nodes with this protocol did not send the field.
+    /// fixed32. A message whose bytes have changed ends the connection.
     #[derive(Debug, Clone)]
     pub struct PeerClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -7160,7 +7151,6 @@ pub mod peer_client {
             self.inner.unary(req, path, codec).await
         }
         /// Delivers any number of such messages, at a lower cost. The response has no messages: its headers say that the stream is open.
-        /// Nodes before 0.7.0 do not have this call.
         pub async fn deliver_all(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Letter>,
@@ -7284,7 +7274,6 @@ pub mod peer_server {
             + std::marker::Send
             + 'static;
         /// Delivers any number of such messages, at a lower cost. The response has no messages: its headers say that the stream is open.
-        /// Nodes before 0.7.0 do not have this call.
         async fn deliver_all(
             &self,
             request: tonic::Request<tonic::Streaming<super::Letter>>,
@@ -7324,7 +7313,7 @@ pub mod peer_server {
     /// Communication between the nodes of a cluster. `replication/src/core` defines what the messages mean.
     ///
     /// Every message that is sent begins with field 2047, which is not part of its definition: the CRC-32 of all bytes after it, as
-    /// fixed32. A message whose bytes have changed ends the connection. The first nodes with this protocol did not send the field.
+    /// fixed32. A message whose bytes have changed ends the connection.
     #[derive(Debug)]
     pub struct PeerServer<T> {
         inner: Arc<T>,

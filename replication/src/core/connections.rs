@@ -25,7 +25,7 @@ pub(super) struct MemberProbes {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ConnectionHealth {
     /// When each member last replied to a heartbeat, and whom it reached then.
-    replies: BTreeMap<DiskId, (Duration, Option<Vec<DiskId>>)>,
+    replies: BTreeMap<DiskId, (Duration, Vec<DiskId>)>,
     /// Since when each connection between two running voters has had no proof.
     unproven_since: BTreeMap<[NodeId; 2], Duration>,
 }
@@ -57,7 +57,7 @@ impl Core {
     }
 
     /// Notes a reply to a heartbeat.
-    pub(super) fn note_reached(&mut self, disk: DiskId, reaches: Option<Vec<DiskId>>) {
+    pub(super) fn note_reached(&mut self, disk: DiskId, reaches: Vec<DiskId>) {
         if let Role::Primary(state) = &mut self.role
             && state.peers.contains_key(&disk)
         {
@@ -73,12 +73,8 @@ impl Core {
             let (at, reaches) = state.connections.replies.get(&m.disk)?;
             (self.facts.now.saturating_sub(*at) < self.timeouts().timeout).then_some(reaches)
         };
-        let proves = |from: &Member, to: &Member| match reply(from) {
-            None => false,
-            Some(_) if to.disk == self.me.disk => true,
-            Some(Some(reaches)) => reaches.contains(&to.disk),
-            // Older releases answer probes, but send none. Between two of them, a warning would block a rolling upgrade.
-            Some(None) => reply(to).is_some_and(Option::is_none),
+        let proves = |from: &Member, to: &Member| {
+            reply(from).is_some_and(|reaches| to.disk == self.me.disk || reaches.contains(&to.disk))
         };
         let running: Vec<_> = configuration.all_members().filter(|m| self.has_caught_up(m)).collect();
         let pairs = running.iter().enumerate().flat_map(|(i, a)| running[i + 1..].iter().map(|b| [*a, *b]));

@@ -115,10 +115,10 @@ pub enum Message {
         is_full: bool,
         /// Whether the sender's disk is too slow for an election (R41).
         is_slow: bool,
-        /// Whether some of the sender's tables are still in a repository. Releases up to 0.7.0 do not say so.
+        /// Whether some of the sender's tables are still in a repository.
         has_remote_tables: bool,
-        /// The members that answer the sender's probes (R42). `None` from releases up to 0.7.0.
-        reaches: Option<Vec<DiskId>>,
+        /// The members that answer the sender's probes (R42).
+        reaches: Vec<DiskId>,
     },
     /// The receiver's epoch is over.
     Stale {

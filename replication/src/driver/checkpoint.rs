@@ -139,7 +139,7 @@ impl Driver {
         let tables = receiver.verified_tables().await?;
         let slot = self.store().map(|store| self.retain_log_for_transfer(store, "transfer", store.applied().get()));
         let (first, parts, in_base) = self.request_checkpoint(addr, tables, exchange.as_deref_mut()).await?;
-        let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest, .. }) = first else {
+        let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest }) = first else {
             return peer_error("the peer sent no checkpoint");
         };
         // The checkpoint can be older or newer than what this node had applied.

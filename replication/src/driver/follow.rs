@@ -38,7 +38,6 @@ enum StreamEnd {
 struct ReceiveProgress {
     /// Last record that is known to be the primary's. Nothing above it is acknowledged.
     last: Lsn,
-    sent_at_us: u64,
     messages: u64,
 }
 
@@ -115,7 +114,6 @@ impl Driver {
         let hello = Hello {
             protocol: PROTOCOL,
             from: self.inner().core.me(),
-            starts: self.starts,
             to: primary.disk,
             epoch,
             cluster: identity.cluster,
@@ -143,7 +141,7 @@ impl Driver {
                     match self.on_welcome(store, primary, epoch, last, welcome).await? {
                         Ok(from) => {
                             matched = from;
-                            received.send_replace(ReceiveProgress { last: matched, sent_at_us: 0, messages: 1 });
+                            received.send_replace(ReceiveProgress { last: matched, messages: 1 });
                         }
                         Err(end) => return Ok(end),
                     }
@@ -158,7 +156,7 @@ impl Driver {
                         self.freshness(|f| f.learn(time, commit, store.applied().get()));
                     }
                     received.send_modify(|r| {
-                        *r = ReceiveProgress { last: matched, sent_at_us, messages: r.messages + 1 };
+                        *r = ReceiveProgress { last: matched, messages: r.messages + 1 };
                     });
                 }
                 PrimaryMessage::Refusal(why) => {
@@ -314,7 +312,7 @@ impl Driver {
                 }
                 let applied = store.applied().get();
                 let time = self.now();
-                let ack = Ack { epoch, durable, applied, sent_at_us: newest.sent_at_us, time };
+                let ack = Ack { epoch, durable, applied, time };
                 if acks.send(ack).await.is_err() {
                     return;
                 }

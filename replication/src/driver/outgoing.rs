@@ -60,14 +60,13 @@ impl Driver {
             out.end(sent);
             return Ok(peer);
         }
-        let end = store.log().last().lsn;
         let name = format!("seed-{:016x}", self.env.rng.next_u64());
         // Before the checkpoint is made, so that the log after it stays for the new node.
         let slot = self.retain_log_for_transfer(&store, &name, store.applied().get());
         let this = Arc::clone(self);
         mainstay_tasks::spawn(async move {
             let dir = store.dir().join(SCRATCH_DIR).join(name);
-            let sent = this.send_checkpoint(store, dir.clone(), end, known, &out).await;
+            let sent = this.send_checkpoint(store, dir.clone(), known, &out).await;
             if let Err(why) = &sent {
                 tracing::warn!(why, "a checkpoint was not sent completely");
             }
@@ -82,7 +81,6 @@ impl Driver {
         &self,
         store: Arc<Store>,
         dir: PathBuf,
-        end: Lsn,
         known: Vec<[u8; 32]>,
         out: &PartSender<CheckpointPart>,
     ) -> Result<Position, String> {
@@ -90,8 +88,7 @@ impl Driver {
         let made = blocking(move || make_checkpoint(&own, &dir)).await.map_err(|e| e.to_string())?;
         let (epochs, Checkpoint { position, mut tables, manifest }) = made;
         let Identity { cluster, timeline } = store.identity();
-        let total_bytes = tables.iter().map(|t| t.bytes).sum();
-        let mut chunk = vec![CheckpointPart::Start { cluster, timeline, position, end, epochs, total_bytes, manifest }];
+        let mut chunk = vec![CheckpointPart::Start { cluster, timeline, position, epochs, manifest }];
         let known = BTreeSet::from_iter(known);
         tables.retain(|table| !known.contains(&table.blake3));
         let mut reader = CheckpointReader { store: Arc::clone(&store), files, tables: tables.into_iter(), table: None };

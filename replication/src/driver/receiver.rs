@@ -60,14 +60,6 @@ impl Drop for TransferReceiver {
     }
 }
 
-/// The table to which the next bytes belong.
-enum CurrentTable {
-    None,
-    New(Box<TableWriter>),
-    /// This node has the table already. Primaries of releases up to 0.7.0 send it all the same.
-    Known,
-}
-
 impl TransferReceiver {
     /// Returns the hashes of the tables that earlier attempts have left.
     pub(super) async fn verified_tables(self: &Arc<Self>) -> FetchResult<Vec<[u8; 32]>> {
@@ -127,7 +119,7 @@ impl TransferReceiver {
         let backlog = if self.driver.log_connects.load(Ordering::Relaxed) { 1 } else { SYNC_BACKLOG };
         let (to_sync, mut unsynced) = mpsc::channel(backlog);
         let writing = async move {
-            let (mut table, (mut chunk, mut end)) = (CurrentTable::None, next_chunk(&mut parts).await);
+            let (mut table, (mut chunk, mut end)) = (None, next_chunk(&mut parts).await);
             loop {
                 let (this, to_sync) = (Arc::clone(self), &to_sync);
                 let written = async move {
@@ -158,40 +150,38 @@ impl TransferReceiver {
         synced.and(written)
     }
 
-    /// Writes parts without waiting for a sync. Blocks.
+    /// Writes parts without waiting for a sync. `table` is the one to which the next bytes belong. Blocks.
     fn write(
         &self,
-        mut table: CurrentTable,
+        mut table: Option<Box<TableWriter>>,
         parts: Vec<CheckpointPart>,
-    ) -> FetchResult<(CurrentTable, Vec<SyncRequest>)> {
+    ) -> FetchResult<(Option<Box<TableWriter>>, Vec<SyncRequest>)> {
         let mut requests = Vec::new();
         for part in parts {
             table = match (part, table) {
                 (CheckpointPart::Offer(_) | CheckpointPart::Start { .. }, _) => {
                     return peer_error("the peer started twice");
                 }
-                (CheckpointPart::Table { .. }, CurrentTable::New(_)) => {
+                (CheckpointPart::Table { .. }, Some(_)) => {
                     return peer_error("the peer sent less of a table than announced");
                 }
-                (CheckpointPart::Table { id, bytes, blake3 }, _) => match (TableDigest { id, bytes, blake3 }) {
-                    table if self.tables.has(&table) => CurrentTable::Known,
-                    table => CurrentTable::New(Box::new(self.tables.create(table)?)),
-                },
-                (CheckpointPart::Data(_), CurrentTable::None) => {
+                (CheckpointPart::Table { id, bytes, blake3 }, None) => {
+                    Some(Box::new(self.tables.create(TableDigest { id, bytes, blake3 })?))
+                }
+                (CheckpointPart::Data(_), None) => {
                     return peer_error("the peer sent data without a table");
                 }
-                (CheckpointPart::Data(_), CurrentTable::Known) => CurrentTable::Known,
-                (CheckpointPart::Data(data), CurrentTable::New(mut writer)) => {
+                (CheckpointPart::Data(data), Some(mut writer)) => {
                     requests.extend(writer.write(&data)?);
                     if let Some(SlowPhase::Transfer { done, .. }) = &mut *self.driver.slow_phase.lock() {
                         *done += data.len() as u64;
                     }
                     if writer.left() > 0 {
-                        CurrentTable::New(writer)
+                        Some(writer)
                     } else {
                         let damaged = |path: PathBuf| peer_error(format!("{} arrived damaged", path.display()));
                         requests.push(writer.finish().or_else(damaged)?);
-                        CurrentTable::None
+                        None
                     }
                 }
             };

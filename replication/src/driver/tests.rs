@@ -123,7 +123,6 @@ async fn hello(
     let hello = Hello {
         protocol: PROTOCOL,
         from: OTHER,
-        starts: 1,
         to: primary.promise().disk,
         epoch: primary.promise().epoch,
         cluster: identity.cluster,
@@ -416,7 +415,6 @@ async fn a_hello_for_another_disk_makes_an_empty_node_wait_for_its_cluster() {
     let hello = Hello {
         protocol: PROTOCOL,
         from: OTHER,
-        starts: 1,
         to: old_disk,
         epoch: Epoch(1),
         cluster: ClusterId(1),

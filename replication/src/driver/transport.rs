@@ -25,8 +25,6 @@ pub struct Hello {
     pub protocol: u32,
     /// The replica.
     pub from: PeerId,
-    /// How often the replica has been started. Primaries of releases up to 0.3.0 need that.
-    pub starts: u64,
     /// The primary's disk. Any other node refuses the stream.
     pub to: DiskId,
     /// The epoch that the replica follows.
@@ -54,8 +52,6 @@ pub struct Ack {
     pub durable: Lsn,
     /// The last LSN that is visible to the replica's readers.
     pub applied: Lsn,
-    /// The primary's clock, as sent with the newest message, in microseconds. Releases up to 0.4.0 measure the lag with it.
-    pub sent_at_us: u64,
     /// The replica's monotonic clock.
     pub time: Duration,
 }
@@ -116,7 +112,7 @@ pub struct CheckpointRequest {
     /// BLAKE3 hashes of the tables that the node has from an interrupted transfer, or can read elsewhere. The primary need not
     /// send these.
     pub tables: Vec<[u8; 32]>,
-    /// Whether the primary may answer with [`CheckpointPart::Offer`]. Releases up to 0.7.0 neither set nor read this.
+    /// Whether the primary may answer with [`CheckpointPart::Offer`].
     pub accepts_offer: bool,
 }
 
@@ -142,14 +138,10 @@ pub enum CheckpointPart {
         timeline: TimelineId,
         /// Where the log continues.
         position: Position,
-        /// End of the primary's log when the transfer began. Replicas of releases up to 0.6.0 need that.
-        end: Lsn,
         /// LSNs of the newest `EpochStart` records of the primary's log, ascending, at most [`EPOCHS_MAX`].
         epochs: Vec<(Epoch, Lsn)>,
         /// The manifest's bytes.
         manifest: Vec<u8>,
-        /// Size of all tables in bytes, including those that are not sent. Replicas of releases up to 0.7.0 need that.
-        total_bytes: u64,
     },
     /// A table begins.
     Table {

@@ -2,14 +2,12 @@
 
 use super::timing::{cluster_without, primary};
 use super::world::{World, ms};
-use crate::configuration::NEWEST_FORMAT;
 use crate::core::{Effect, Message};
 use crate::rule::Mode;
 
-/// Node 1 is the primary, and only these nodes report their connections.
-fn cluster(voters: u64, upgraded: &[usize]) -> World {
+/// Node 1 is the primary.
+fn cluster(voters: u64) -> World {
     let mut w = cluster_without(None, 1, (voters, 0), Mode::Quorum);
-    upgraded.iter().for_each(|i| w.nodes[*i].reads = NEWEST_FORMAT);
     assert_eq!(w.run(ms(1000), |_| false), Ok(false));
     assert_eq!(primary(&w), 0);
     w
@@ -22,32 +20,30 @@ fn promise(w: &World) -> (usize, Vec<[u64; 2]>) {
 }
 
 #[test]
-fn a_cut_in_either_direction_is_named_until_it_heals_even_if_one_node_is_older() {
-    for (cut, upgraded) in [((1, 2), &[1, 2][..]), ((1, 2), &[1]), ((2, 1), &[1])] {
-        let mut w = cluster(3, upgraded);
+fn a_cut_in_either_direction_is_named_until_it_heals() {
+    for cut in [(1, 2), (2, 1)] {
+        let mut w = cluster(3);
         w.network.cuts.insert(cut);
-        assert_eq!(w.run(ms(10_000), |w| promise(w) == (0, vec![[2, 3]])), Ok(true), "{cut:?}, {upgraded:?}");
+        assert_eq!(w.run(ms(10_000), |w| promise(w) == (0, vec![[2, 3]])), Ok(true), "{cut:?}");
         w.network.cuts.clear();
-        assert_eq!(w.run(ms(500), |w| promise(w) == (1, vec![])), Ok(true), "{cut:?}, {upgraded:?}");
+        assert_eq!(w.run(ms(500), |w| promise(w) == (1, vec![])), Ok(true), "{cut:?}");
     }
 }
 
 #[test]
-fn older_nodes_restarts_and_pauses_break_no_connection() {
-    for upgraded in [&[][..], &[1], &[2], &[1, 2]] {
-        let mut w = cluster(3, upgraded);
-        assert_eq!(w.run(ms(10_000), |w| promise(w) != (1, vec![])), Ok(false), "{upgraded:?}");
-        w.crash(2);
-        w.after(ms(10_000), |w| w.start(2));
-        w.after(ms(13_000), |w| w.pause(1, ms(10_000)));
-        assert_eq!(w.run(ms(26_000), |w| !promise(w).1.is_empty()), Ok(false), "{upgraded:?}");
-        assert_eq!(promise(&w).0, 1);
-    }
+fn restarts_and_pauses_break_no_connection() {
+    let mut w = cluster(3);
+    assert_eq!(w.run(ms(10_000), |w| promise(w) != (1, vec![])), Ok(false));
+    w.crash(2);
+    w.after(ms(10_000), |w| w.start(2));
+    w.after(ms(13_000), |w| w.pause(1, ms(10_000)));
+    assert_eq!(w.run(ms(26_000), |w| !promise(w).1.is_empty()), Ok(false));
+    assert_eq!(promise(&w).0, 1);
 }
 
 #[test]
 fn probes_add_at_most_a_twentieth_to_the_heartbeats() {
-    let mut w = cluster(5, &[]);
+    let mut w = cluster(5);
     w.effects = Some(Vec::new());
     assert_eq!(w.run(ms(10_000), |_| false), Ok(false));
     let count = |is_one: fn(&Message) -> bool| {

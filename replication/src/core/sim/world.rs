@@ -384,11 +384,8 @@ impl World {
         self.after(delay, move |w| w.input(to, input));
     }
 
-    /// Sends a message of a core, unless the receiver's release cannot decode it. An older release reports no connections.
-    fn deliver(&mut self, from: usize, to: usize, mut envelope: Envelope) {
-        if let Message::HeartbeatReply { reaches, .. } = &mut envelope.message {
-            reaches.take_if(|_| self.nodes[from].reads < crate::configuration::NEWEST_FORMAT);
-        }
+    /// Sends a message of a core, unless the receiver's release cannot decode it.
+    fn deliver(&mut self, from: usize, to: usize, envelope: Envelope) {
         let configuration = match &envelope.message {
             Message::Heartbeat { configuration, .. } => configuration,
             Message::Report(report) | Message::Vote { report, .. } => &report.configuration,

@@ -38,8 +38,6 @@ pub(super) struct Network {
     pub(super) stream_delay: Duration,
     /// The end of each stream waits meanwhile, so that no transfer is completed.
     pub(super) holds_transfers: bool,
-    /// Requests for a transfer lose their tables and accept no offer, as with a primary of release 0.7.0.
-    pub(super) sends_all_tables: bool,
     /// The IDs of the tables that have begun to arrive at any node.
     pub(super) sent_tables: Vec<u128>,
 }
@@ -198,14 +196,11 @@ impl Transport for SimTransport {
     async fn fetch_checkpoint(
         &self,
         addr: &str,
-        mut request: CheckpointRequest,
+        request: CheckpointRequest,
     ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError> {
         let to = self.connect(addr).await?;
         let back = self.line(to, self.from, CLIENT_TIMEOUT);
         self.world.ledger.lock().seen.resumed += u64::from(!request.tables.is_empty());
-        if self.world.network.lock().sends_all_tables {
-            (request.tables, request.accepts_offer) = Default::default();
-        }
         let served = self.world.ask(to, async move |driver| driver.serve_checkpoint(request).await);
         let answer = timeout(CLIENT_TIMEOUT, served).await.ok().flatten().ok_or_else(|| failed(addr, "no answer"))?;
         let (parts, own) = (answer.map_err(|why| failed(addr, why))?, addr.to_owned());

@@ -74,7 +74,6 @@ async fn create() -> Arc<World> {
         w.start(n);
     }
     w.network.lock().latency = ms(one_of(&[0, 0, 5, 20]));
-    w.network.lock().sends_all_tables = chance(15);
     if chance(20) {
         w.writes(1).await;
         let change = bounded();

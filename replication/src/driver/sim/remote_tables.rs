@@ -215,22 +215,15 @@ fn a_node_that_cannot_use_the_base_backup_says_why_and_takes_a_full_transfer() {
 }
 
 #[test]
-fn a_repair_and_an_older_primary_use_a_full_transfer() {
-    for is_repair in [true, false] {
-        play(async {
-            let (w, primary) = restored(3).await;
-            if is_repair {
-                w.damage_tables(primary % 3 + 1).await;
-                w.until("the repair", || (w.ledger.lock().seen.transfers > 0).then_some(())).await;
-            } else {
-                w.network.lock().sends_all_tables = true;
-                w.start(w.add(Part::Learner));
-            }
-            let sent = sent_of_base(&w).await;
-            let Repository { tables, points, declined, .. } = &*w.repository.lock();
-            assert_eq!((sent, points.len(), declined.len()), (tables.len(), 0, 0));
-        });
-    }
+fn a_repair_uses_a_full_transfer() {
+    play(async {
+        let (w, primary) = restored(3).await;
+        w.damage_tables(primary % 3 + 1).await;
+        w.until("the repair", || (w.ledger.lock().seen.transfers > 0).then_some(())).await;
+        let sent = sent_of_base(&w).await;
+        let Repository { tables, points, declined, .. } = &*w.repository.lock();
+        assert_eq!((sent, points.len(), declined.len()), (tables.len(), 0, 0));
+    });
 }
 
 #[test]

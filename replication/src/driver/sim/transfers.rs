@@ -120,27 +120,23 @@ fn after_a_failover_the_receiver_deletes_the_tables_that_the_new_primary_lacks()
     });
 }
 
-/// An older primary sends all tables, and the receiver skips those that it has.
 #[test]
 fn a_resumed_transfer_needs_space_only_for_the_rest() {
-    for sends_all_tables in [false, true] {
-        play(async {
-            let (w, primary) = cluster(1, |_| ()).await;
-            let learner = begin_transfer(&w).await;
-            w.kill(learner);
-            let (arrived, fs) = (w.incoming_tables(learner), w.fs(learner));
-            let all = w.driver(primary).unwrap().store().unwrap().tree().stats().table_bytes();
-            // One byte too few for a whole transfer.
-            fs.set_capacity(fs.allocated() + all + w.machine(learner).settings.options.segment_bytes - 1);
-            w.network.lock().sends_all_tables = sends_all_tables;
-            w.start(learner);
-            let step = || w.driver(learner)?.slow_phase().filter(|step| matches!(step, SlowPhase::Transfer { .. }));
-            let step = w.until("the transfer", step).await;
-            assert!(matches!(step, SlowPhase::Transfer { done, total } if done > 0 && total == all), "{step:?}");
-            fs.set_capacity(u64::MAX);
-            assert_eq!(sent_again(&w, &arrived).await > 0, sends_all_tables);
-        });
-    }
+    play(async {
+        let (w, primary) = cluster(1, |_| ()).await;
+        let learner = begin_transfer(&w).await;
+        w.kill(learner);
+        let (arrived, fs) = (w.incoming_tables(learner), w.fs(learner));
+        let all = w.driver(primary).unwrap().store().unwrap().tree().stats().table_bytes();
+        // One byte too few for a whole transfer.
+        fs.set_capacity(fs.allocated() + all + w.machine(learner).settings.options.segment_bytes - 1);
+        w.start(learner);
+        let step = || w.driver(learner)?.slow_phase().filter(|step| matches!(step, SlowPhase::Transfer { .. }));
+        let step = w.until("the transfer", step).await;
+        assert!(matches!(step, SlowPhase::Transfer { done, total } if done > 0 && total == all), "{step:?}");
+        fs.set_capacity(u64::MAX);
+        assert_eq!(sent_again(&w, &arrived).await, 0);
+    });
 }
 
 #[test]

@@ -271,9 +271,7 @@ impl Puller {
 
     /// How far the time of the other cluster is ahead. That decides when values expire, whatever the clocks of its machines say.
     fn clock_difference_ms(&self, message: &FollowResponse) -> Option<i64> {
-        // Release 0.3.0 sends only the clock of its machine.
-        let there = if message.time_us == 0 { message.sent_us } else { message.time_us };
-        i64::try_from((i128::from(there) - i128::from(self.store.time().0)) / 1000).ok()
+        i64::try_from((i128::from(message.time_us) - i128::from(self.store.time().0)) / 1000).ok()
     }
 
     /// Returns the position after a message, without the effect of its page.

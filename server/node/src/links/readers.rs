@@ -13,7 +13,7 @@ const READERS_MAX: usize = 4;
 /// The newest call of one cluster.
 #[derive(Clone, Debug)]
 pub(super) struct LinkReader {
-    /// The timeline of the reading cluster, or 0 if it runs release 0.3.0. Then its origin identifies it.
+    /// The timeline of the reading cluster, which tells it from its clones.
     timeline: u64,
     origin: OriginId,
     call: u64,
@@ -29,13 +29,9 @@ impl LinkReader {
         Self { timeline, origin, call, is_open: true, confirms_log, report }
     }
 
-    const fn is(&self, timeline: u64, origin: OriginId) -> bool {
-        if self.timeline == 0 { self.origin == origin } else { self.timeline == timeline }
-    }
-
     /// Whether this is the cluster whose state was last read at the addresses of the link.
     pub(super) fn is_linked(&self, linked: Option<&LinkState>) -> bool {
-        linked.is_none_or(|state| self.is(state.timeline, state.origin))
+        linked.is_none_or(|state| self.timeline == state.timeline)
     }
 }
 
@@ -45,7 +41,7 @@ pub(super) struct LinkReaders(Vec<LinkReader>);
 impl LinkReaders {
     /// Adds a call, which ends an earlier one of the same cluster.
     pub(super) fn add(&mut self, reader: LinkReader, linked: Option<&LinkState>) {
-        self.0.retain(|other| !other.is(reader.timeline, reader.origin));
+        self.0.retain(|other| other.timeline != reader.timeline);
         if self.0.len() >= READERS_MAX {
             self.0.remove(self.0.iter().position(|other| !other.is_linked(linked)).unwrap_or(0));
         }

@@ -1,7 +1,7 @@
 //! One lasting stream of messages to each node, because a call for each heartbeat would be most of the work of an idle node.
 //!
 //! A stream accepts messages only after the other node has answered it, and ends with its connection. So no message waits for a node
-//! that is away. A message that no stream accepts gets a call of its own, which also works with older nodes.
+//! that is away. A message that no stream accepts gets a call of its own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

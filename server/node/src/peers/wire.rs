@@ -178,7 +178,7 @@ pub(super) fn encode_envelope(letter: &Envelope, sender: SenderInfo) -> v1::Lett
             disk_full: *is_full,
             disk_slow: *is_slow,
             remote_tables: *has_remote_tables,
-            reaches: reaches.as_ref().map(|disks| v1::Disks { disks: disks.iter().map(|disk| disk.0).collect() }),
+            reaches: Some(v1::Disks { disks: reaches.iter().map(|disk| disk.0).collect() }),
             sync_age_ms: millis(*sync_age),
         }),
         Message::Stale { epoch } => Wire::Stale(v1::Stale { epoch: epoch.0 }),
@@ -233,7 +233,7 @@ pub(super) fn decode_envelope(letter: v1::Letter) -> DecodeResult<(Envelope, Sen
             is_full: h.disk_full,
             is_slow: h.disk_slow,
             has_remote_tables: h.remote_tables,
-            reaches: h.reaches.map(|r| r.disks.into_iter().take(2 * MEMBERS_MAX).map(DiskId).collect()),
+            reaches: h.reaches.unwrap_or_default().disks.into_iter().take(2 * MEMBERS_MAX).map(DiskId).collect(),
             sync_age: Duration::from_millis(h.sync_age_ms),
         },
         Wire::Stale(s) => Message::Stale { epoch: Epoch(s.epoch) },
@@ -277,7 +277,6 @@ pub(super) fn encode_hello(h: &Hello) -> v1::Hello {
         last_epoch_start: h.last_epoch_start.0,
         fillers: h.fillers.iter().map(|run| v1::LsnRange { start: run.start.0, end: run.end.0 }).collect(),
         commit_lsn: h.commit.0,
-        starts: h.starts,
     }
 }
 
@@ -293,18 +292,11 @@ pub(super) fn decode_hello(h: v1::Hello) -> DecodeResult<Hello> {
         last_epoch_start: Lsn(h.last_epoch_start),
         fillers: h.fillers.iter().take(EPOCHS_MAX).map(|run| Lsn(run.start)..Lsn(run.end)).collect(),
         commit: Lsn(h.commit_lsn),
-        starts: h.starts,
     })
 }
 
 pub(super) fn encode_ack(a: &Ack) -> v1::ReplicaAck {
-    v1::ReplicaAck {
-        epoch: a.epoch.0,
-        durable_lsn: a.durable.0,
-        applied_lsn: a.applied.0,
-        sent_at_us: a.sent_at_us,
-        time_ns: nanos(a.time),
-    }
+    v1::ReplicaAck { epoch: a.epoch.0, durable_lsn: a.durable.0, applied_lsn: a.applied.0, time_ns: nanos(a.time) }
 }
 
 pub(super) fn decode_ack(a: v1::ReplicaAck) -> Ack {
@@ -312,7 +304,6 @@ pub(super) fn decode_ack(a: v1::ReplicaAck) -> Ack {
         epoch: Epoch(a.epoch),
         durable: Lsn(a.durable_lsn),
         applied: Lsn(a.applied_lsn),
-        sent_at_us: a.sent_at_us,
         time: Duration::from_nanos(a.time_ns),
     }
 }
@@ -389,17 +380,13 @@ pub(super) fn encode_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChun
             cluster_id: encode_cluster(cluster).into(),
             base_id: base.to_be_bytes().to_vec().into(),
         }),
-        CheckpointPart::Start { cluster, timeline, position, end, epochs, manifest, total_bytes } => {
-            Chunk::Start(v1::CheckpointStart {
-                position: Some(encode_position(&position)),
-                manifest: manifest.into(),
-                total_bytes,
-                cluster_id: encode_cluster(cluster).into(),
-                timeline: timeline.0,
-                end_lsn: end.0,
-                epochs: epochs.iter().map(|(epoch, lsn)| v1::LogEnd { epoch: epoch.0, lsn: lsn.0 }).collect(),
-            })
-        }
+        CheckpointPart::Start { cluster, timeline, position, epochs, manifest } => Chunk::Start(v1::CheckpointStart {
+            position: Some(encode_position(&position)),
+            manifest: manifest.into(),
+            cluster_id: encode_cluster(cluster).into(),
+            timeline: timeline.0,
+            epochs: epochs.iter().map(|(epoch, lsn)| v1::LogEnd { epoch: epoch.0, lsn: lsn.0 }).collect(),
+        }),
         CheckpointPart::Table { id, bytes, blake3 } => Chunk::Table(v1::CheckpointTable {
             id: id.to_be_bytes().to_vec().into(),
             bytes,
@@ -421,13 +408,11 @@ pub(super) fn decode_checkpoint_part(c: v1::CheckpointChunk) -> Result<Checkpoin
             cluster: decode_cluster(&s.cluster_id)?,
             timeline: TimelineId(s.timeline),
             position: decode_position(s.position)?,
-            end: Lsn(s.end_lsn),
             epochs: match s.epochs.len() {
                 0..=EPOCHS_MAX => s.epochs.iter().map(|e| (Epoch(e.epoch), Lsn(e.lsn))).collect(),
                 _ => return Err(MalformedMessage("too many epochs")),
             },
             manifest: s.manifest.to_vec(),
-            total_bytes: s.total_bytes,
         },
         Chunk::Table(t) => CheckpointPart::Table {
             id: u128::from_be_bytes(fixed(&t.id, "table id")?),

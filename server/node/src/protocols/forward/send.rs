@@ -42,7 +42,6 @@ const PERMIT_BYTES: usize = 64 << 10;
 /// Number of bytes of an answer that can arrive before this node has memory for all of it.
 const WINDOW: u32 = 128 << 10;
 const REFUSAL_BYTES_MAX: usize = 4 << 10;
-const TOO_OLD: &str = "it runs a release without forwarding";
 const REFUSED: &str =
     "it does not accept this node; give all nodes the same access.admin_token_file, or valid certificates";
 
@@ -74,8 +73,6 @@ pub(crate) struct Forwarder {
     waiting: Semaphore,
     /// The highest commit LSN that came with an answer.
     answered: AtomicU64,
-    /// The last epoch whose primary does not know forwarding. It writes each attempt to its audit log.
-    old_epoch: AtomicU64,
     /// Whether this node has already logged that a primary does not accept it.
     is_refused: AtomicBool,
 }
@@ -91,7 +88,6 @@ impl Forwarder {
             permits: Semaphore::new(PERMITS as usize),
             waiting: Semaphore::new(PERMITS as usize / 2),
             answered: AtomicU64::new(0),
-            old_epoch: AtomicU64::new(0),
             is_refused: AtomicBool::new(false),
         }
     }
@@ -146,7 +142,6 @@ impl Forwarder {
         let mut roles = service.role();
         loop {
             let role = roles.borrow_and_update().clone();
-            let mut is_hopeless = false;
             let why = match &role.primary_client_addr {
                 _ if role.role == RoleName::Primary => {
                     let response = local.clone().run(Request::from_parts(head.clone(), body.clone().into())).await;
@@ -156,10 +151,6 @@ impl Forwarder {
                     "it has just changed".to_owned()
                 }
                 None => "none is known".to_owned(),
-                Some(_) if self.old_epoch.load(Relaxed) == role.epoch.0 => {
-                    is_hopeless = true;
-                    TOO_OLD.to_owned()
-                }
                 Some(addr) => match self.attempt(addr, role.epoch, envelope.clone(), effect, from, end).await {
                     Ok(response) => return Ok(response),
                     Err(AttemptError::Unknown(why)) if effect != RequestEffect::Read => {
@@ -170,7 +161,7 @@ impl Forwarder {
                     Err(AttemptError::Unknown(why) | AttemptError::NotExecuted(why)) => why,
                 },
             };
-            if is_hopeless || Instant::now() + PAUSE >= end {
+            if Instant::now() + PAUSE >= end {
                 let primary = role.primary_client_addr.filter(|_| role.role != RoleName::Primary).unwrap_or_default();
                 let at = if primary.is_empty() { String::new() } else { format!(" at {primary}") };
                 let text = format!("this node cannot forward the request to the primary{at}: {why}");
@@ -216,7 +207,7 @@ impl Forwarder {
         };
         let result = tokio::select! {
             biased;
-            result = self.exchange(addr, epoch, body, from) => result,
+            result = self.exchange(addr, body, from) => result,
             miss = give_up => Err(miss),
         };
         match result {
@@ -225,13 +216,7 @@ impl Forwarder {
         }
     }
 
-    async fn exchange(
-        &self,
-        addr: &str,
-        epoch: Epoch,
-        body: Body,
-        from: &Connection,
-    ) -> Result<Response, AttemptError> {
+    async fn exchange(&self, addr: &str, body: Body, from: &Connection) -> Result<Response, AttemptError> {
         let request = Request::post(PATH).body(tonic::body::Body::new(body));
         let request = request.map_err(|e| AttemptError::NotExecuted(e.to_string()))?;
         let response = self.channels.send(addr, request).await;
@@ -240,8 +225,7 @@ impl Forwarder {
         let (mut head, body) = response.into_parts();
         let Some(length) = head.headers.remove(LENGTH).and_then(|length| length.to_str().ok()?.parse().ok()) else {
             if tonic::Status::from_header_map(&head.headers).is_some_and(|s| s.code() == tonic::Code::Unimplemented) {
-                self.old_epoch.store(epoch.0, Relaxed);
-                return Err(AttemptError::NotExecuted(TOO_OLD.to_owned()));
+                return Err(AttemptError::NotExecuted("its address is not the client port of a node".to_owned()));
             }
             if head.status == StatusCode::UNAUTHORIZED {
                 if !self.is_refused.swap(true, Relaxed) {
