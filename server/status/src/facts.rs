@@ -1,7 +1,7 @@
 //! The answers of the nodes as typed facts.
 //!
-//! The protocol has strings for roles and modes, and zeros and empty strings for what is absent. Only this file knows that, and
-//! which release reports what. Messages that need no such knowledge are facts as they are.
+//! The protocol has strings for roles and modes, and zeros and empty strings for what is absent. Only this file knows that.
+//! Messages that need no such knowledge are facts as they are.
 
 use std::time::Duration;
 
@@ -28,10 +28,8 @@ pub struct ClusterFacts {
 pub enum ReportedValue<T> {
     /// The node has measured the value.
     Known(T),
-    /// The node has tried to measure the value, and failed.
+    /// The node has not reported the value.
     Unknown,
-    /// The release of the node does not measure the value.
-    OlderRelease,
 }
 
 /// The facts that one node has reported.
@@ -48,7 +46,7 @@ pub struct NodeFacts {
     pub(crate) newest_format: u32,
     /// The name of the commit mode, or nothing before the node has joined a cluster.
     pub(crate) mode: String,
-    /// Set only in mode `sync`, and only if the node's release reports it.
+    /// Set only in mode `sync`.
     pub(crate) min_in_sync: Option<u64>,
     /// `None` on a node without data.
     pub(crate) identity: Option<DataIdentity>,
@@ -60,7 +58,7 @@ pub struct NodeFacts {
     pub(crate) damaged_files: u64,
     /// Whether the node is one of several voters.
     pub(crate) votes_with_others: bool,
-    /// How long a disk sync has taken lately. `None` if the node's release does not report it.
+    /// How long a disk sync has taken lately.
     pub(crate) sync_time: Option<Duration>,
     /// While the node fetches all data: the bytes that have arrived, and those of the whole transfer.
     pub(crate) transfer: Option<(u64, u64)>,
@@ -78,7 +76,6 @@ pub struct NodeFacts {
     pub(crate) backup_warnings: Vec<String>,
     /// What is still in the repository after an instant restore.
     pub(crate) remote: Option<RemoteTableFacts>,
-    /// `None` if the node's release does not report it.
     pub(crate) checks_users: Option<bool>,
     /// The settings that give a role to callers without a user.
     pub(crate) default_roles: Option<String>,
@@ -133,10 +130,10 @@ pub struct StandbyFacts {
     /// Time since the standby last had everything that was archived. `None` if it has not caught up since its start.
     pub lag_ms: Option<u64>,
     pub(crate) error: Option<String>,
-    /// For how long the archive has not grown. `None` until the standby has caught up, and if its release does not say so.
+    /// For how long the archive has not grown. `None` until the standby has caught up.
     pub(crate) silent_ms: Option<u64>,
     /// The longest time for which the archive of a running cluster does not grow. `None` if the cluster writes nothing
-    /// while it is idle, as older releases do.
+    /// while it is idle, as releases before 0.4.0 did.
     pub(crate) silent_max_ms: Option<u64>,
 }
 
@@ -159,9 +156,9 @@ pub struct PrimaryFacts {
     pub(crate) tolerated_failures: u32,
     pub(crate) spare_after_ms: u64,
     pub(crate) zones: Vec<v1::Zone>,
-    /// What the loss of each node or zone would cost. Empty if the primary's release does not report it.
+    /// What the loss of each node or zone would cost. Empty if the primary has just lost its role.
     pub if_lost: Vec<(FailureDomain, FailureImpact)>,
-    /// `None` if the primary's release lacks the setting `node.degrade_after`.
+    /// The setting `node.degrade_after`. `None` if the primary has just lost its role.
     pub(crate) degrade_after_ms: Option<u64>,
     /// Pairs of voters that follow the primary, but do not reach each other.
     pub(crate) broken_connections: Vec<[u64; 2]>,
@@ -201,8 +198,8 @@ pub(crate) struct MemberFacts {
     pub(crate) peer_addr: String,
     pub(crate) zone: Option<String>,
     pub(crate) in_sync: bool,
-    /// Whether the member answers and, if it holds data, keeps up. `None` if the primary's release does not report it.
-    pub(crate) caught_up: Option<bool>,
+    /// Whether the member answers and, if it holds data, keeps up.
+    pub(crate) caught_up: bool,
     /// Whether the member is known to need the repository for some of its tables.
     pub(crate) has_remote_tables: bool,
     pub(crate) round_trip_us: Option<u64>,
@@ -362,11 +359,10 @@ fn loss_cost(c: &v1::LossCost) -> (FailureDomain, FailureImpact) {
 }
 
 impl ClusterFacts {
-    /// The members that need the repository for some of their tables. Those of older releases tell only this command, not the primary.
+    /// The members that need the repository for some of their tables.
     pub(crate) fn with_remote_tables(&self) -> Vec<u64> {
-        let says_so = |m: &MemberFacts| self.nodes().any(|node| node.id == m.id && node.remote.is_some());
         let members = self.primary().into_iter().flat_map(|primary| &primary.members);
-        members.filter(|m| m.has_remote_tables || says_so(m)).map(|m| m.id).collect()
+        members.filter(|m| m.has_remote_tables).map(|m| m.id).collect()
     }
 
     /// The number of connected members that have all tables on their disks. `None` without a primary.
@@ -441,9 +437,8 @@ impl NodeFacts {
             role,
             epoch: s.epoch,
             version: s.version.clone(),
-            // The releases that do not report a format have the first one.
-            format: s.format.max(1),
-            newest_format: s.newest_format.max(1),
+            format: s.format,
+            newest_format: s.newest_format,
             mode: s.mode.clone(),
             min_in_sync: number(s.min_in_sync.into()).filter(|_| s.mode() == typed::Mode::Sync),
             identity: text(&s.cluster_id).map(|cluster| DataIdentity { cluster, timeline: s.timeline.clone() }),
@@ -516,7 +511,7 @@ impl PrimaryFacts {
         let suspended_users = match (s.checks_users, s.users) {
             (_, Some(users)) => users.suspended.map_or(ReportedValue::Unknown, ReportedValue::Known),
             (Some(false), None) => ReportedValue::Known(0),
-            (_, None) => ReportedValue::OlderRelease,
+            (_, None) => ReportedValue::Unknown,
         };
         // Only a primary that has had links names their objective.
         let has_links = s.links.is_some() || s.link_rpo_ms > 0;
@@ -572,7 +567,7 @@ impl PrimaryFacts {
         self.mode.map_or_else(|| "unknown".to_owned(), |mode| mode_text(mode, self.min_in_sync))
     }
 
-    /// The commit rule, unless the release of the primary does not report enough of it.
+    /// The commit rule, unless only a newer release knows the mode.
     pub(crate) fn rule(&self) -> Option<CommitRule> {
         let mode = self.mode?;
         let member = |m: &MemberFacts| {
@@ -621,7 +616,7 @@ impl MemberFacts {
             peer_addr: m.peer_addr.clone(),
             zone: text(&m.zone),
             in_sync: m.in_sync,
-            caught_up: m.caught_up,
+            caught_up: m.caught_up(),
             has_remote_tables: m.has_remote_tables,
             round_trip_us: m.round_trip_us,
         }
@@ -669,9 +664,10 @@ impl ArchiveFacts {
         Self {
             repository,
             is_diverged: a.diverged,
-            exposure: a.exposure.map_or(ReportedValue::OlderRelease, |e| {
-                if e.unknown { ReportedValue::Unknown } else { ReportedValue::Known(e.age_ms) }
-            }),
+            exposure: a
+                .exposure
+                .filter(|e| !e.unknown)
+                .map_or(ReportedValue::Unknown, |e| ReportedValue::Known(e.age_ms)),
             base: if a.no_base {
                 NewestBaseBackup::None
             } else {
@@ -692,12 +688,11 @@ impl ArchiveFacts {
         }
     }
 
-    /// The exposure in milliseconds, if it is known. For an older release, the lag stands in for it.
+    /// The exposure in milliseconds, if it is known.
     pub fn exposure_ms(&self) -> Option<u64> {
         match self.exposure {
             ReportedValue::Known(ms) => Some(ms.unwrap_or(0)),
             ReportedValue::Unknown => None,
-            ReportedValue::OlderRelease => self.repository.lag_ms,
         }
     }
 

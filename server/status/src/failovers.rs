@@ -39,18 +39,16 @@ pub(super) fn bound(p: &PrimaryFacts) -> Option<LossBound> {
 }
 
 pub(super) fn last(p: &PrimaryFacts) -> Option<FailoverSummary> {
-    Some(describe("Last", p.last_failover.as_ref()?, p))
+    Some(describe("Last", p.last_failover.as_ref()?))
 }
 
 pub(super) fn earlier(p: &PrimaryFacts) -> Vec<FailoverSummary> {
-    p.earlier_failovers.iter().map(|loss| describe("Earlier", loss, p)).collect()
+    p.earlier_failovers.iter().map(|loss| describe("Earlier", loss)).collect()
 }
 
-fn describe(which: &str, loss: &FailoverLoss, p: &PrimaryFacts) -> FailoverSummary {
-    // Older releases know only the failover to the present primary.
-    let node = if loss.to_node_id == 0 { p.id } else { loss.to_node_id };
+fn describe(which: &str, loss: &FailoverLoss) -> FailoverSummary {
     let when = if loss.time_us == 0 { String::new() } else { format!(" at {}", time::utc_seconds(loss.time_us)) };
-    let sentence = format!("{which} failover{when}: node {node} {}.", failover_loss_text(loss));
+    let sentence = format!("{which} failover{when}: node {} {}.", loss.to_node_id, failover_loss_text(loss));
     FailoverSummary { from_node: loss.node_id, lost_records: loss.records, sentence }
 }
 

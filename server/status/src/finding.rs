@@ -134,7 +134,7 @@ kinds! {
     LinkClocksDiffer = "link_clocks_differ", Warning, Some("link-clocks-differ");
     /// A node could not measure something that the verdict depends on \[I16\].
     Unknown = "unknown", Warning, None;
-    /// The release of a node cannot report something. A warning would block a rolling upgrade.
+    /// An older release cannot report something. A warning would block a rolling upgrade.
     OlderRelease = "older_release", Note, None;
     /// The loss of a zone would cost less in another mode.
     BetterMode = "better_mode", Note, None;

@@ -144,7 +144,7 @@ mod tests {
         assert_eq!(json, r#"{"zone":"b","data":"safe","writes":"resume","relies_on":null,"wait_ms":30000}"#);
         p.archive.as_mut().unwrap().repository.is_on_own_disk = true;
         assert_eq!(table(&p)[3][1], "all at risk");
-        assert!(table(primary(&mut cluster(3))).is_empty(), "an older primary");
+        assert!(table(primary(&mut cluster(3))).is_empty(), "the primary has just lost its role");
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! What a failure would lose now.
 
 use mainstay_engine::limits::records_between;
-use mainstay_replication::rule::{Mode, Part};
 use mainstay_replication::survival::DurabilityImpact;
 
 use super::facts::{FailureDomain, NewestBaseBackup, PrimaryFacts, ReportedValue, RepositoryFacts};
@@ -52,15 +51,8 @@ impl PrimaryFacts {
     pub fn primary_loss(&self) -> PotentialLoss {
         let by_progress = self.replicas.iter().max_by_key(|r| (r.durable_lsn, std::cmp::Reverse(r.lag_ms)));
         let Some(newest) = by_progress else { return self.site_loss() };
-        let is_safe = match self.if_lost.iter().find(|(lost, _)| *lost == FailureDomain::Node(self.id)) {
-            Some((_, cost)) => cost.durability == DurabilityImpact::Safe,
-            // An older release does not say so. A learner has a copy, but a commit does not wait for it.
-            None => {
-                let has_two_copies = self.members_that_are(Part::Voter).count() > 1 && !self.is_degraded;
-                has_two_copies && self.mode.is_some_and(|mode| mode != Mode::Async)
-            }
-        };
-        if is_safe {
+        let own_cost = self.if_lost.iter().find(|(lost, _)| *lost == FailureDomain::Node(self.id));
+        if own_cost.is_some_and(|(_, cost)| cost.durability == DurabilityImpact::Safe) {
             return PotentialLoss::Nothing;
         }
         // With a bound, the election does not wait for the replica with the newest log.

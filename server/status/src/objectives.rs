@@ -103,7 +103,6 @@ mod tests {
         };
         assert_eq!(met(|a| a.exposure = ReportedValue::Known(Some(10_001))), (Some(false), Some(true)));
         assert_eq!(met(|a| a.exposure = ReportedValue::Unknown), (None, Some(true)));
-        assert_eq!(met(|a| a.repository.lag_ms = Some(10_001)), (Some(false), Some(true)), "an older release");
         assert_eq!(
             met(|a| (a.repository.lag_ms, a.exposure) = (Some(10_001), ReportedValue::Known(None))).0,
             Some(true)

@@ -96,9 +96,6 @@ pub struct NodeRow {
     /// The node's ID, or `None` for an unknown endpoint that does not answer.
     #[serde(rename = "node")]
     pub id: Option<u64>,
-    /// The node's ID again, under the JSON name of the first release.
-    #[serde(rename = "id")]
-    same_id: Option<u64>,
     /// The node's address for clients.
     pub addr: String,
     /// The node's current role.
@@ -230,7 +227,6 @@ impl NodeRow {
     fn of_replica(r: &ReplicaFacts) -> Self {
         Self {
             id: Some(r.id),
-            same_id: Some(r.id),
             addr: r.addr.clone(),
             role: format!("({})", r.state),
             durable_lsn: r.durable_lsn,
@@ -245,7 +241,6 @@ impl NodeRow {
     fn of_node(node: &NodeFacts, seen: Self) -> Self {
         Self {
             id: Some(node.id),
-            same_id: Some(node.id),
             role: node.role.name().to_owned(),
             version: Some(node.version.clone()),
             epoch: node.epoch,

@@ -193,7 +193,7 @@ mod tests {
             (1, |f| archive(f).base = NewestBaseBackup::Unknown, "everything may be lost"),
             (1, |f| archive(f).base = NewestBaseBackup::None, "no base backup to restore from"),
             (1, |f| archive(f).repository.is_gone = true, "the repository has disappeared"),
-            (1, |f| archive(f).repository.lag_ms = None, "the last 20 records would be lost"),
+            (1, |f| archive(f).exposure = crate::facts::ReportedValue::Unknown, "the last 20 records would be lost"),
             (3, |f| primary(f).mode = Some(Mode::Async), "the last 10 records would be lost"),
             // A single voter commits without its learner.
             (2, |f| primary(f).members[1].part = Some(Part::Learner), "the last 10 records would be lost"),

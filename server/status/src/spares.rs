@@ -17,7 +17,7 @@ fn names(nodes: &[u64]) -> String {
 /// Returns the spares that have caught up.
 #[must_use]
 pub fn ready(p: &PrimaryFacts) -> Vec<u64> {
-    p.members_that_are(Spare).filter(|m| m.caught_up == Some(true)).map(|m| m.id).collect()
+    p.members_that_are(Spare).filter(|m| m.caught_up).map(|m| m.id).collect()
 }
 
 /// Says what the spares can do, if there are any.

@@ -121,7 +121,7 @@ mod tests {
         ] {
             let mut facts = cluster(nodes);
             let p = in_zones(&mut facts, layout, mode, min_in_sync);
-            assert_eq!(stall(p), None, "an older primary");
+            assert_eq!(stall(p), None, "the primary has just lost its role");
             p.degrade_after_ms = Some(30_000);
             assert!(stall(p).unwrap().contains(expected), "{:?}", stall(p));
         }

@@ -105,7 +105,7 @@ impl Status {
     /// The ID and the epoch of the primary.
     pub(crate) fn primary(&self) -> Option<(u32, u64)> {
         let primaries = self.json["nodes"].as_array()?.iter().filter(|node| node["role"] == "primary");
-        let of = |node: &Value| Some((u32::try_from(node["id"].as_u64()?).ok()?, node["epoch"].as_u64()?));
+        let of = |node: &Value| Some((u32::try_from(node["node"].as_u64()?).ok()?, node["epoch"].as_u64()?));
         primaries.filter_map(of).max_by_key(|(_, epoch)| *epoch)
     }
 

@@ -31,9 +31,8 @@ pub(super) fn suspended_users(node: &NodeFacts, primary: &PrimaryFacts) -> Optio
     let users = match primary.suspended_users {
         ReportedValue::Known(0) => return None,
         ReportedValue::Known(n) => counted_as(n, "user is", "users are"),
-        ReportedValue::OlderRelease => return Some(super::older_release(node, "whether users are suspended")),
         ReportedValue::Unknown => {
-            let text = format!("node {} could not read from its disk whether users are suspended", node.id);
+            let text = format!("node {} could not tell whether users are suspended", node.id);
             return Some(Finding::new(Kind::Unknown, text).on(node.id));
         }
     };

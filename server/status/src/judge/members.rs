@@ -3,7 +3,7 @@
 use mainstay_replication::rule::Part;
 use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
-use crate::facts::{MemberFacts, NodeFacts, PrimaryFacts, ReplicaFacts};
+use crate::facts::{MemberFacts, PrimaryFacts, ReplicaFacts};
 use crate::failovers::amount;
 use crate::format::plural::counted;
 use crate::format::size;
@@ -12,7 +12,7 @@ use crate::{Finding, Kind};
 /// Lag in milliseconds above which a replica needs attention, even if the cluster does not depend on it.
 const LAG_MAX_MS: u64 = 30_000;
 
-pub(super) fn findings(node: &NodeFacts, p: &PrimaryFacts) -> Vec<Finding> {
+pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {
     let mut out = Vec::from_iter(p.outage.map(|why| Finding::new(Kind::WritesBlocked, outage(p, why))));
     if let Some(bound) = p.bound {
         let left = p.members_that_are(Part::Voter).find(|m| !m.in_sync);
@@ -33,12 +33,12 @@ pub(super) fn findings(node: &NodeFacts, p: &PrimaryFacts) -> Vec<Finding> {
         out.push(Finding::new(Kind::Degraded, text));
     }
     out.extend(p.replicas.iter().filter_map(|r| Some(replica(p, r)?.on(r.id))));
-    let unreached = p.members_that_are(Part::Witness).filter(|m| m.caught_up == Some(false));
+    let unreached = p.members_that_are(Part::Witness).filter(|m| !m.caught_up);
     out.extend(unreached.map(|m| {
         Finding::new(Kind::NodeLost, format!("the primary cannot reach the witness, node {}", m.id)).on(m.id)
     }));
     out.extend(p.broken_connections.iter().map(|pair| broken_connection(p, *pair)));
-    out.extend(redundancy(node, p));
+    out.extend(redundancy(p));
     out
 }
 
@@ -87,7 +87,7 @@ fn replica(p: &PrimaryFacts, r: &ReplicaFacts) -> Option<Finding> {
         _ if p.members_that_are(Part::Joining).any(|m| m.id == id) => {
             format!("node {id} gets its vote when it has caught up")
         }
-        None if member.is_none_or(|m| m.caught_up != Some(true)) => {
+        None if member.is_none_or(|m| !m.caught_up) => {
             return Some(Finding::new(Kind::Unknown, format!("it is not known how far node {id} is behind")));
         }
         _ => return None,
@@ -96,20 +96,21 @@ fn replica(p: &PrimaryFacts, r: &ReplicaFacts) -> Option<Finding> {
 }
 
 /// Compares the failures that the cluster survives now with those that it survives when all voters have caught up.
-fn redundancy(node: &NodeFacts, p: &PrimaryFacts) -> Option<Finding> {
+fn redundancy(p: &PrimaryFacts) -> Option<Finding> {
     let voters = || p.members.iter().filter(|m| m.votes());
     if voters().count() == 1 {
         return None;
     }
-    let possible = p.rule().map(|rule| SurvivalFacts::healthy(rule).tolerated_failures());
-    let Some(possible) = possible.filter(|_| voters().all(|m| m.caught_up.is_some())) else {
-        return Some(super::older_release(node, "how many failures the cluster should survive"));
+    let Some(possible) = p.rule().map(|rule| SurvivalFacts::healthy(rule).tolerated_failures()) else {
+        let text =
+            "it is not known how many failures the cluster should survive in its mode; use the command of its release";
+        return Some(Finding::new(Kind::Unknown, text));
     };
     let now = p.survived_failures();
     let survived =
         if now == 0 { "no node failure".to_owned() } else { format!("only {}", counted(now, "node failure")) };
     let mut text = format!("the cluster survives {survived} now, but should survive {possible}");
-    for member in voters().filter(|m| m.caught_up == Some(false)) {
+    for member in voters().filter(|m| !m.caught_up) {
         let lag =
             p.replicas.iter().find(|r| r.id == member.id && r.is_connected && r.lag_records > 0).map(|r| r.lag_ms);
         text.push_str(&match lag {

@@ -1,10 +1,7 @@
 //! Decides what needs attention, and so the verdict of `status`. These are pure functions of the facts.
 //!
 //! A cluster without a warning survives as many failures as its members and mode allow, serves its applications, knows of no
-//! damage, and can prove what it claims about its repositories. So a fact that could not be measured is a warning \[I16\], unless
-//! the release of a node cannot report it.
-//!
-//! Known limit: the facts do not show that a node of 0.3.0 without TLS checks no users.
+//! damage, and can prove what it claims about its repositories. So a fact that could not be measured is a warning \[I16\].
 
 mod access;
 mod links;
@@ -106,19 +103,13 @@ pub fn judge_node(node: &NodeFacts) -> Vec<Finding> {
 }
 
 fn as_primary(node: &NodeFacts, primary: &PrimaryFacts) -> Vec<Finding> {
-    let mut out = members::findings(node, primary);
+    let mut out = members::findings(primary);
     out.extend(zones::findings(primary));
     out.extend(access::suspended_users(node, primary));
     out.extend(time::findings(primary));
     out.extend(primary.links.iter().flat_map(links::findings));
     out.extend(primary.archive.iter().flat_map(|archive| repository::findings(node, primary, archive)));
     out
-}
-
-/// Says that the release of a node cannot report something.
-fn older_release(node: &NodeFacts, what: &str) -> Finding {
-    let text = format!("node {} runs version {}, which does not report {what}", node.id, node.version);
-    Finding::new(Kind::OlderRelease, text).on(node.id)
 }
 
 /// Names two nodes that belong to different clusters, or that lead different timelines.

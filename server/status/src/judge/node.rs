@@ -47,7 +47,10 @@ fn low_memory(id: u64, needed_bytes: u64) -> Finding {
 
 fn slow_disk(node: &NodeFacts) -> Option<Finding> {
     let Some(time) = node.sync_time else {
-        return Some(super::older_release(node, "a slow disk or a broken connection to another voter"));
+        return Some(Finding::new(
+            Kind::Unknown,
+            format!("node {}: it is not known how long a sync takes on its disk", node.id),
+        ));
     };
     let [took, limit] =
         [time, SYNC_TIME_MAX].map(|t| size::millis(u64::try_from(t.as_micros().div_ceil(1000)).unwrap_or(u64::MAX)));
@@ -106,7 +109,7 @@ fn following(node: &NodeFacts, standby: &StandbyFacts) -> Option<Finding> {
         (None, Some(_)) => {}
     }
     match (standby.silent_ms, standby.silent_max_ms) {
-        (None, _) => Some(super::older_release(node, "whether the archive still grows")),
+        (None, _) => Some(Finding::new(Kind::Unknown, format!("standby {id}: it is not known whether the archive still grows"))),
         (Some(_), None) => {
             let text = format!("standby {id}: an older release writes the archive, so its end would look like an idle cluster");
             Some(Finding::new(Kind::OlderRelease, text))

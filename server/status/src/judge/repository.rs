@@ -37,7 +37,7 @@ pub(super) fn findings(node: &NodeFacts, primary: &PrimaryFacts, archive: &Archi
         }
     }
     if first.error.is_none() && first.damage.is_none() && node.other_cluster.is_none() {
-        out.extend(unexplained(node, primary));
+        out.extend(unexplained(primary));
     }
     out.extend(archive.copy.as_ref().and_then(copy));
     out.extend([backlog(archive), lag(archive), restore_time(archive)].into_iter().flatten());
@@ -49,7 +49,7 @@ pub(super) fn findings(node: &NodeFacts, primary: &PrimaryFacts, archive: &Archi
 
 /// Names the restore points that no member needs. That is known only while all of them keep up, and have all their tables.
 pub(super) fn unused_points(facts: &ClusterFacts, primary: &PrimaryFacts) -> Vec<Finding> {
-    let is_known = primary.members.iter().all(|m| m.caught_up == Some(true) && !m.has_remote_tables)
+    let is_known = primary.members.iter().all(|m| m.caught_up && !m.has_remote_tables)
         && facts.nodes().all(|node| node.remote.is_none());
     let names = primary.archive.iter().flat_map(|archive| &archive.unused_points).filter(|_| is_known);
     let text = |name| {
@@ -76,12 +76,8 @@ fn contents(name: &str, repository: &RepositoryFacts, is_failing: bool) -> impl 
 }
 
 /// Reports that a restore could lose more than the primary can say, although the archive has no error \[I16\].
-fn unexplained(node: &NodeFacts, primary: &PrimaryFacts) -> Option<Finding> {
+fn unexplained(primary: &PrimaryFacts) -> Option<Finding> {
     let (kind, why) = match primary.site_loss() {
-        // The oldest releases do not report all that is needed to know it.
-        PotentialLoss::Unknown(_) if node.newest_format == 1 => {
-            return Some(super::older_release(node, "what a restore would lose"));
-        }
         PotentialLoss::Unknown(why) => (Kind::Unknown, why),
         PotentialLoss::Last { ms: None, .. } => {
             (Kind::Unknown, "its lag is unknown, because the primary cannot read its log in time")

@@ -54,6 +54,7 @@ fn answers(nodes: u64) -> Vec<EndpointResponse> {
             repository: "s3://r".into(),
             lag_ms: 850,
             base_ts_us: 7,
+            exposure: Some(v1::Exposure { age_ms: Some(850), ..Default::default() }),
             ..Default::default()
         }),
         checks_users: Some(true),
@@ -87,7 +88,7 @@ pub(crate) fn failed_test() -> Option<TestRestore> {
 /// Makes the last node fall behind, so that the cluster survives this many failures.
 fn behind(facts: &mut ClusterFacts, lag_ms: Option<u64>, survived: u32) {
     let p = primary(facts);
-    p.members.last_mut().unwrap().caught_up = Some(false);
+    p.members.last_mut().unwrap().caught_up = false;
     p.replicas.last_mut().unwrap().lag_ms = lag_ms;
     p.tolerated_failures = survived;
 }
@@ -97,7 +98,7 @@ fn witness(facts: &mut ClusterFacts, is_reached: bool) {
     let p = primary(facts);
     p.replicas.pop();
     (p.mode, p.tolerated_failures) = (Some(Mode::Sync), is_reached.into());
-    (p.members[2].part, p.members[2].caught_up) = (Some(Part::Witness), Some(is_reached));
+    (p.members[2].part, p.members[2].caught_up) = (Some(Part::Witness), is_reached);
 }
 
 /// Each letter is the zone of a node, and a capital is a witness. The nodes after `+` are spares.
@@ -178,7 +179,7 @@ const TABLE: &[Row] = &[
     (3, |f| node(f, 2).needed_memory_limit = Some(512 << 20), &[(Kind::MemoryLow, "raise storage.memory_limit to 512MiB")]),
     (1, |f| node(f, 1).needed_memory_limit = Some(4 << 30), &[(Kind::MemoryLow, "raise storage.memory_limit to 4GiB")]),
     (1, |f| node(f, 1).sync_time = Some(Duration::from_secs(1)), &[]),
-    (3, |f| node(f, 2).sync_time = None, &[(Kind::OlderRelease, "a slow disk or a broken connection")]),
+    (3, |f| node(f, 2).sync_time = None, &[(Kind::Unknown, "how long a sync takes")]),
     (3, |f| witness(f, true), &[]),
     (3, |f| witness(f, false), &[(Kind::NodeLost, "the witness, node 3"), (Kind::SurvivesTooFew, "node 3 does not answer")]),
     (3, |f| (primary(f).mode, primary(f).tolerated_failures) = (Some(Mode::Async), 0), &[]),
@@ -207,9 +208,9 @@ const TABLE: &[Row] = &[
     (7, |f| _ = in_zones(f, "aaaaC+bb", Mode::Sync, 2), &[(Kind::VoteMisplaced, "4 --with 6` and `mainstay cluster replace 3 --with 7`")]),
     (6, |f| _ = in_zones(f, "aabaC+b", Mode::Sync, 3), &[(Kind::VoteMisplaced, "4 --with 6`, each commit would need two zones")]),
     (6, |f| _ = in_zones(f, "aabbC+a", Mode::Sync, 3), &[]),
-    (5, |f| in_zones(f, "aabbC", Mode::Quorum, 1).members[3].caught_up = Some(false), &[]),
+    (5, |f| in_zones(f, "aabbC", Mode::Quorum, 1).members[3].caught_up = false, &[]),
     (5, |f| in_zones(f, "aabbC", Mode::Quorum, 1).degrade_after_ms = Some(30_000), &[(Kind::BetterMode, "a stall of more than 30s")]),
-    (4, |f| in_zones(f, "aba+c", Mode::Sync, 1).members[3].caught_up = Some(false), &[]),
+    (4, |f| in_zones(f, "aba+c", Mode::Sync, 1).members[3].caught_up = false, &[]),
     (4, |f| in_zones(f, "aba+c", Mode::Quorum, 1).if_lost.clear(), &[]),
     (2, |f| primary(f).is_degraded = true, &[(Kind::Degraded, "fewer copies")]),
     (2, |f| (node(f, 2).transfer, primary(f).replicas[0].is_connected) = (Some((1 << 30, 4 << 30)), false), &[(Kind::NodeLost, "fetching all data, and has 1.00 GiB of 4.00 GiB")]),
@@ -279,19 +280,16 @@ const TABLE: &[Row] = &[
     (1, |f| primary(f).links = Some(LinkFacts { state: Some(v1::ListLinksResponse { missing: vec![Default::default()], ..Default::default() }), rpo_ms: 1 }), &[(Kind::LinkDown, "missing")]),
 
     // Unknown is not zero.
-    (1, |f| archive(f).repository.lag_ms = None, &[(Kind::Unknown, "its lag is unknown")]),
+    (1, |f| archive(f).exposure = ReportedValue::Unknown, &[(Kind::Unknown, "its lag is unknown")]),
     (1, |f| archive(f).repository.end_lsn = None, &[(Kind::Unknown, "no archived data is known")]),
     (1, |f| archive(f).base = NewestBaseBackup::Unknown, &[(Kind::Unknown, "no archived data is known")]),
     (1, |f| primary(f).suspended_users = ReportedValue::Unknown, &[(Kind::Unknown, "whether users are suspended")]),
     (2, |f| behind(f, None, 0), &[(Kind::Unknown, "how far node 2 is behind")]),
     (1, |f| primary(f).links = Some(LinkFacts { state: None, rpo_ms: 1 }), &[(Kind::Unknown, "links")]),
+    (3, |f| primary(f).mode = None, &[(Kind::Unknown, "how many failures")]),
+    (1, |f| standby(f).silent_ms = None, &[(Kind::Unknown, "still grows")]),
 
-    // What an older release cannot report is a note.
-    (1, |f| primary(f).suspended_users = ReportedValue::OlderRelease, &[(Kind::OlderRelease, "whether users are suspended")]),
-    (1, |f| (archive(f).base, node(f, 1).newest_format) = (NewestBaseBackup::Unknown, 1), &[(Kind::OlderRelease, "what a restore would lose")]),
-    (3, |f| (primary(f).members[1].caught_up, primary(f).tolerated_failures) = (None, 0), &[(Kind::OlderRelease, "how many failures")]),
-    (3, |f| (primary(f).mode, primary(f).min_in_sync) = (Some(Mode::Sync), None), &[(Kind::OlderRelease, "how many failures")]),
-    (1, |f| standby(f).silent_ms = None, &[(Kind::OlderRelease, "still grows")]),
+    // Releases.
     (1, |f| standby(f).silent_max_ms = None, &[(Kind::OlderRelease, "idle cluster")]),
 ];
 
@@ -328,14 +326,14 @@ fn only_the_newest_primary_speaks_for_the_cluster() {
 }
 
 #[test]
-fn what_the_protocol_marks_as_unknown_is_a_warning_and_what_it_lacks_is_a_note() {
+fn what_an_answer_lacks_or_marks_as_unknown_is_a_warning() {
     let levels = |change: fn(&mut StatusResponse)| {
         let mut all = answers(1);
         change(all[0].1.as_mut().unwrap());
         judge(&ClusterFacts::new(&all, 0)).iter().map(|f| f.kind.level()).collect::<Vec<_>>()
     };
-    assert_eq!(levels(|s| s.archive.as_mut().unwrap().lag_unknown = true), [Level::Warning]);
+    assert_eq!(levels(|s| s.archive.as_mut().unwrap().exposure = None), [Level::Warning]);
     assert_eq!(levels(|s| s.users = Some(v1::UsersStatus { suspended: None })), [Level::Warning]);
-    assert_eq!(levels(|s| s.users = None), [Level::Note]);
+    assert_eq!(levels(|s| s.users = None), [Level::Warning]);
     assert_eq!(levels(|s| (s.users, s.checks_users) = (None, Some(false))), []);
 }

@@ -13,9 +13,8 @@ use crate::format::time;
 use crate::{Finding, Kind, spares};
 
 pub(super) fn findings(p: &PrimaryFacts) -> Option<Finding> {
-    // An older primary can behave differently, and a warning would block its upgrade.
-    let rule = p.rule().filter(|rule| !rule.zones().is_empty() && !p.if_lost.is_empty())?;
-    if p.members.iter().any(|m| m.votes() && m.caught_up != Some(true)) {
+    let rule = p.rule().filter(|rule| !rule.zones().is_empty())?;
+    if p.members.iter().any(|m| m.votes() && !m.caught_up) {
         return None;
     }
     misplaced_votes(p, &rule).or_else(|| better_mode(p, &rule))
