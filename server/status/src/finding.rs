@@ -132,6 +132,8 @@ kinds! {
     LinkBehind = "link_behind", Warning, Some("link-behind");
     /// The times of two linked clusters differ.
     LinkClocksDiffer = "link_clocks_differ", Warning, Some("link-clocks-differ");
+    /// A node runs a release that is older than the previous one.
+    ReleaseTooOld = "release_too_old", Warning, None;
     /// A node could not measure something that the verdict depends on \[I16\].
     Unknown = "unknown", Warning, None;
     /// An older release cannot report something. A warning would block a rolling upgrade.

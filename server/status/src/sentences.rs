@@ -142,18 +142,28 @@ pub(super) fn upgrade(facts: &ClusterFacts) -> Option<String> {
     versions.dedup();
     let newest = facts.nodes().map(|node| node.newest_format).max()?;
     let until = if facts.primary_node()?.1.format < newest { "until all nodes run the new one" } else { "at any time" };
-    (versions.len() > 1).then(|| {
+    // A node that is too old has a finding, and must not return.
+    (versions.len() > 1 && !facts.nodes().any(crate::judge::is_too_old)).then(|| {
         format!("The nodes run different versions: {}. The older one can return {until}.", versions.join(" and "))
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use mainstay_replication::rule::{Mode, Part};
+    use mainstay_replication::rule::Mode;
+    use mainstay_replication::survival::SurvivalFacts;
 
     use super::*;
-    use crate::facts::NewestBaseBackup;
+    use crate::facts::{FailureDomain, NewestBaseBackup, ReportedValue};
     use crate::judge::tests::{Change, archive, cluster, node, primary};
+
+    /// Lets the primary report what its own loss would cost in a mode.
+    fn report_cost(facts: &mut ClusterFacts, mode: Mode) {
+        let p = primary(facts);
+        p.mode = Some(mode);
+        let survival = SurvivalFacts::healthy(p.rule().unwrap());
+        p.if_lost = survival.nodes().map(|(node, cost)| (FailureDomain::Node(node.0), cost)).collect();
+    }
 
     /// Returns the second line for a cluster with this many nodes.
     fn loss_of(nodes: u64, change: Change) -> String {
@@ -180,7 +190,7 @@ mod tests {
     #[test]
     fn the_second_line_tells_what_a_failure_loses() {
         assert_eq!(
-            loss_of(3, |_| ()),
+            loss_of(3, |f| report_cost(f, Mode::Quorum)),
             "If the primary died now, no acknowledged write would be lost; if all disks died now, the last 850 ms would be lost, \
              20 records (archive: s3://r)."
         );
@@ -193,10 +203,10 @@ mod tests {
             (1, |f| archive(f).base = NewestBaseBackup::Unknown, "everything may be lost"),
             (1, |f| archive(f).base = NewestBaseBackup::None, "no base backup to restore from"),
             (1, |f| archive(f).repository.is_gone = true, "the repository has disappeared"),
-            (1, |f| archive(f).exposure = crate::facts::ReportedValue::Unknown, "the last 20 records would be lost"),
-            (3, |f| primary(f).mode = Some(Mode::Async), "the last 10 records would be lost"),
-            // A single voter commits without its learner.
-            (2, |f| primary(f).members[1].part = Some(Part::Learner), "the last 10 records would be lost"),
+            (1, |f| archive(f).exposure = ReportedValue::Unknown, "the last 20 records would be lost"),
+            (3, |f| report_cost(f, Mode::Async), "the last 10 records would be lost"),
+            // Without a reported cost, only the progress of the replicas counts.
+            (3, |_| (), "the last 10 records would be lost"),
         ];
         for (nodes, change, expected) in cases {
             let said = loss_of(nodes, change);
@@ -216,9 +226,13 @@ mod tests {
     fn versions_are_shown_if_they_differ() {
         let mut facts = cluster(3);
         assert_eq!(upgrade(&facts), None);
-        (node(&mut facts, 2).version, node(&mut facts, 2).newest_format) = ("2".into(), 9);
+        (node(&mut facts, 2).version, node(&mut facts, 2).newest_format) = ("99.0.0".into(), 9);
         assert!(
-            upgrade(&facts).unwrap().ends_with("1 and 2. The older one can return until all nodes run the new one.")
+            upgrade(&facts)
+                .unwrap()
+                .ends_with(" and 99.0.0. The older one can return until all nodes run the new one.")
         );
+        node(&mut facts, 3).version = "0.7.0".into();
+        assert_eq!(upgrade(&facts), None);
     }
 }

@@ -7,6 +7,7 @@ mod access;
 mod links;
 mod members;
 mod node;
+mod release;
 mod repository;
 #[cfg(test)]
 pub(super) mod tests;
@@ -19,6 +20,7 @@ use super::facts::{ClusterFacts, NodeFacts, PrimaryFacts};
 use super::format::size;
 use super::{Finding, Kind, Level};
 pub use links::judge_links;
+pub(crate) use release::is_too_old;
 pub use time::offset_text;
 
 /// The overall health of a cluster, derived from all findings.
@@ -49,7 +51,8 @@ impl Verdict {
 #[must_use]
 pub fn judge(facts: &ClusterFacts) -> Vec<Finding> {
     let primary = facts.primary();
-    let mut out = Vec::new();
+    // These come first, because an old node also causes other findings.
+    let mut out: Vec<_> = facts.nodes().filter_map(release::too_old).collect();
     for (addr, node) in &facts.endpoints {
         match node {
             Ok(node) => out.extend(node::own_state(node)),

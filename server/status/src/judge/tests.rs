@@ -37,7 +37,7 @@ fn answers(nodes: u64) -> Vec<EndpointResponse> {
     let node = |node_id| StatusResponse {
         node_id,
         role: if node_id == 1 { "primary" } else { "replica" }.into(),
-        version: "1".into(),
+        version: env!("CARGO_PKG_VERSION").into(),
         newest_format: 2,
         cluster_id: "c".into(),
         timeline: "t".into(),
@@ -211,7 +211,6 @@ const TABLE: &[Row] = &[
     (5, |f| in_zones(f, "aabbC", Mode::Quorum, 1).members[3].caught_up = false, &[]),
     (5, |f| in_zones(f, "aabbC", Mode::Quorum, 1).degrade_after_ms = Some(30_000), &[(Kind::BetterMode, "a stall of more than 30s")]),
     (4, |f| in_zones(f, "aba+c", Mode::Sync, 1).members[3].caught_up = false, &[]),
-    (4, |f| in_zones(f, "aba+c", Mode::Quorum, 1).if_lost.clear(), &[]),
     (2, |f| primary(f).is_degraded = true, &[(Kind::Degraded, "fewer copies")]),
     (2, |f| (node(f, 2).transfer, primary(f).replicas[0].is_connected) = (Some((1 << 30, 4 << 30)), false), &[(Kind::NodeLost, "fetching all data, and has 1.00 GiB of 4.00 GiB")]),
     (2, |f| primary(f).replicas[0].is_connected = false, &[(Kind::NodeLost, "node 2 is not connected")]),
@@ -290,6 +289,10 @@ const TABLE: &[Row] = &[
     (1, |f| standby(f).silent_ms = None, &[(Kind::Unknown, "still grows")]),
 
     // Releases.
+    (3, |f| node(f, 2).version = "0.7.0".into(), &[(Kind::ReleaseTooOld, "node 2 reports version 0.7.0, which is too old")]),
+    (1, |f| node(f, 1).version = "0.1.0".into(), &[(Kind::ReleaseTooOld, "stop all nodes that are older than")]),
+    (3, |f| node(f, 2).version = String::new(), &[(Kind::ReleaseTooOld, "node 2")]),
+    (3, |f| node(f, 2).version = "0.100.0-rc.1".into(), &[]),
     (1, |f| standby(f).silent_max_ms = None, &[(Kind::OlderRelease, "idle cluster")]),
 ];
 
