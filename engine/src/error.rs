@@ -85,7 +85,7 @@ pub enum Error {
         /// Why the outcome is unknown.
         why: String,
     },
-    /// Too many submitted writes are incomplete. Nothing was written.
+    /// Too many earlier writes are not applied yet. Nothing was written.
     #[error("too many incomplete writes ({outstanding}, {}); nothing was written, wait for one to complete and try again", crate::error::bytes(*bytes as u64))]
     Overloaded {
         /// Number of incomplete writes.

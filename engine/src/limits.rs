@@ -17,9 +17,6 @@ pub const METADATA_BYTES_MAX: usize = 4 * 1024;
 pub const COMMIT_TS_MAX: u64 = u64::MAX / 2;
 /// Maximum size of a log segment in bytes. Recovery reads a whole segment into memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
-/// Maximum number of incomplete writes given to `Store::submit`. Further writes are rejected. Their batches may take
-/// a sixteenth of [`Options::memory_limit`].
-pub const OUTSTANDING_WRITES_MAX: usize = 1 << 14;
 /// By how much the LSN jumps when a restore or a forced failover starts a new timeline, so that records of the old
 /// and the new history never have the same LSN \[I11\].
 pub const TIMELINE_LSN_JUMP: u64 = 1 << 32;
@@ -159,12 +156,6 @@ impl Options {
     /// Uncompressed size in bytes from which a table is not merged just for being small. A full memtable exceeds it.
     pub(crate) fn large_table_bytes(&self) -> u64 {
         (self.table_bytes / 8).min(self.memtable_bytes as u64 / 4)
-    }
-
-    /// Maximum size of the batches of incomplete writes. The log holds them twice, in its write buffer and its tail,
-    /// so this is half of the temporary memory.
-    pub(crate) fn outstanding_bytes(&self) -> usize {
-        usize::try_from(self.memory_limit / WORK_PART / 2).unwrap_or(usize::MAX)
     }
 
     /// Tiny sizes, with which even short tests rotate segments, flush and compact.

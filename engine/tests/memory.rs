@@ -7,13 +7,12 @@
     reason = "a test fails by panicking and asks the real system"
 )]
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::rng::{Rng, SeededRng};
-use mainstay_engine::store::{Completion, Durability, Identity, Store};
+use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::{ClusterId, Env, Options, TimelineId};
 
 const LIMIT: u64 = 64 << 20;
@@ -21,10 +20,8 @@ const LIMIT: u64 = 64 << 20;
 const BESIDE: u64 = 64 << 20;
 const ARENAS: &str = "MALLOC_ARENA_MAX";
 const KEYS: u64 = 300_000;
-/// Number of submitted writes, enough for many flushes and merges.
-const SUBMITS: u64 = 200_000;
-/// Maximum number of incomplete writes per thread.
-const OUTSTANDING: usize = 4_000;
+/// Number of writes of each thread, enough for many flushes and merges.
+const WRITES: u64 = 200_000;
 
 /// The maximum memory of this process so far, in bytes.
 fn peak() -> u64 {
@@ -61,7 +58,6 @@ fn again_with_one_arena() {
 struct Most {
     all: AtomicU64,
     buffers: AtomicU64,
-    outstanding: AtomicU64,
 }
 
 impl Most {
@@ -69,7 +65,6 @@ impl Most {
         let stats = store.stats();
         self.all.fetch_max(stats.memory_bytes(), Ordering::Relaxed);
         self.buffers.fetch_max(stats.log.buffer_bytes, Ordering::Relaxed);
-        self.outstanding.fetch_max(stats.submits.outstanding, Ordering::Relaxed);
     }
 }
 
@@ -88,21 +83,14 @@ fn fill_and_overwrite(store: &Store, rng: &SeededRng, most: &Most) {
     }
 }
 
-/// Submits overwrites without waiting for each. Some are synced.
-fn submit(store: &Store, rng: &SeededRng, most: &Most) {
-    let mut outstanding: VecDeque<Completion> = VecDeque::new();
-    for n in 0..SUBMITS {
-        let durability = if n % 50 == 0 { Durability::Synced } else { Durability::Written };
-        outstanding.push_back(store.submit(&batch(rng.below(KEYS), rng), &[], durability).unwrap());
+/// Overwrites random keys. Some writes are synced.
+fn overwrite(store: &Store, rng: &SeededRng, most: &Most) {
+    for n in 0..WRITES {
+        let durability = if n % 500 == 0 { Durability::Synced } else { Durability::Written };
+        store.write(&batch(rng.below(KEYS), rng), &[], durability).unwrap();
         if n % 1_000 == 0 {
             most.look(store);
         }
-        if outstanding.len() >= OUTSTANDING {
-            outstanding.pop_front().unwrap().wait().unwrap();
-        }
-    }
-    for completion in outstanding {
-        completion.wait().unwrap();
     }
 }
 
@@ -146,8 +134,8 @@ fn a_busy_store_respects_its_memory_limit() {
         let store = &store;
         let most = &most;
         let over = &over;
-        let submitters: Vec<_> =
-            (1..=2).map(|n| s.spawn(move || submit(store, &SeededRng::new(seed + n), most))).collect();
+        let writers: Vec<_> =
+            (1..=2).map(|n| s.spawn(move || overwrite(store, &SeededRng::new(seed + n), most))).collect();
         let scans: Vec<_> = (3..=4).map(|n| s.spawn(move || scan(store, &SeededRng::new(seed + n), over))).collect();
         s.spawn(move || {
             let rng = SeededRng::new(seed + 5);
@@ -155,24 +143,22 @@ fn a_busy_store_respects_its_memory_limit() {
                 assert!(store.get(Keyspace::USER, &key(rng.below(KEYS))).unwrap().is_some());
             }
         });
-        let ended: Vec<_> = submitters.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
+        let ended: Vec<_> = writers.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
         over.store(true, Ordering::Relaxed);
         ended.into_iter().for_each(|e| e.unwrap());
         scans.into_iter().map(|s| s.join().unwrap()).sum::<u64>()
     });
     let stats = store.stats();
-    let [all, buffers, outstanding] = [&most.all, &most.buffers, &most.outstanding].map(|m| m.load(Ordering::Relaxed));
+    let [all, buffers] = [&most.all, &most.buffers].map(|m| m.load(Ordering::Relaxed));
     let mib = [all, alone, buffers].map(|b| b as f64 / f64::from(1 << 20));
-    println!(
-        "MiB accounted for at most, before submits, of these buffers: {mib:.1?}; {outstanding} outstanding; {scanned} scanned"
-    );
+    println!("MiB accounted for at most, with one thread, of these buffers: {mib:.1?}; {scanned} scanned");
     assert!(stats.tree.flushes > 10 && stats.tree.compactions > 0, "too little happened: {stats:?}");
-    assert!(scanned > 10_000 && outstanding > 100 && buffers > 16 << 10, "too little happened: {stats:?}");
+    assert!(scanned > 10_000 && buffers > 16 << 10, "too little happened: {stats:?}");
     assert!(alone > LIMIT / 2, "{alone} bytes: this tests nothing");
     assert!(all < LIMIT + LIMIT / 10, "{all} bytes accounted for, the limit is {LIMIT}: {stats:?}");
     let peak = peak();
     let mib = f64::from(1 << 20);
-    println!("{:.0} MiB resident at most, {:.0} before there were submits", peak as f64 / mib, peak_alone as f64 / mib);
+    println!("{:.0} MiB resident at most, {:.0} with one thread", peak as f64 / mib, peak_alone as f64 / mib);
     assert!(peak < LIMIT + BESIDE, "{peak} bytes resident, the limit is {LIMIT}: {stats:?}");
     drop(workers);
 }

@@ -20,7 +20,6 @@ mod scrub;
 mod scrub_progress;
 mod session;
 mod stats;
-mod submit;
 mod transact;
 mod workers;
 mod write;
@@ -39,8 +38,7 @@ pub use pace::{SizeClass, StallStats, Stalls};
 pub use repair::ClosedStore;
 pub use scrub::{ScrubPass, ScrubStats};
 pub use session::WriteId;
-pub use stats::{StoreStats, SubmitStats};
-pub use submit::Completion;
+pub use stats::StoreStats;
 pub use transact::{Newest, Transacted};
 pub use workers::Workers;
 pub use write::Written;
@@ -82,7 +80,8 @@ pub enum Durability {
 ///
 /// | thread | runs in | work |
 /// |---|---|---|
-/// | `log-writer` | both | writes and syncs the log; in an embedded store, only for submitted writes |
+/// | `log-writer` | a node | writes and syncs the log; embedded writers do that themselves |
+/// | `log-preparer` | an embedded store | prepares the next log segment |
 /// | `applier` | a node | adds committed records to the tree; embedded writers do that themselves |
 /// | `log-flusher` | an embedded store | hands buffered records to the operating system |
 /// | `flush` | both | flushes memtables, and prepares and releases log segments |
@@ -128,9 +127,8 @@ pub struct Store {
     /// Wakes the additional compaction threads.
     wake_helpers: Vec<Wake>,
     wake_log_flush: Wake,
-    outstanding: submit::OutstandingWrites,
-    /// Wakes the thread `log-writer` of an embedded store.
-    wake_completer: Wake,
+    /// Wakes the thread `log-preparer` of an embedded store.
+    wake_preparer: Wake,
     /// Set while the thread `log-flusher` has been woken for buffered records but has not run yet.
     flusher_awaited: AtomicBool,
     /// How much longer new sessions last, as set by [`Store::prolong_sessions`].
@@ -298,8 +296,7 @@ impl Store {
             wake_compaction: Wake::new(),
             wake_helpers: (1..options.merge_threads).map(|_| Wake::new()).collect(),
             wake_log_flush: Wake::new(),
-            outstanding: submit::OutstandingWrites::new(options),
-            wake_completer: Wake::new(),
+            wake_preparer: Wake::new(),
             flusher_awaited: AtomicBool::new(false),
             session_extra_us: AtomicU64::new(0),
             env,

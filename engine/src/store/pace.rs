@@ -378,7 +378,7 @@ mod tests {
     fn delays_grow_with_the_backlog_of_compaction_and_end_with_it() {
         use crate::Options;
         use crate::batch::Batch;
-        use crate::exec::{Progress, Worker};
+        use crate::exec::Progress;
         use crate::store::Durability;
 
         let sim::Sim { store, .. } = sim::Sim::new(&Options::tiny());
@@ -399,18 +399,6 @@ mod tests {
         assert!(wait > MIN_DELAY && wait <= MAX_DELAY, "{wait:?}");
         let stalls = store.stats().stalls;
         assert_eq!((stalls.level0.count, stalls.flush.count, stalls.levels.count), (1, 0, 0));
-        // `submit` does not delay the caller: the completion comes later instead.
-        let store = std::sync::Arc::new(store);
-        let mut completer = store.completer();
-        let submit = || store.submit(Batch::new().put(b"k", &[7; 100]).unwrap(), &[], Durability::Buffered).unwrap();
-        let first = submit();
-        assert!(first.outcome().is_none());
-        assert_eq!(completer.step(), Progress::Worked);
-        assert!(first.outcome().is_some_and(|o| o.is_ok()));
-        let second = submit();
-        assert!(matches!(completer.step(), Progress::Sleep(_)) && second.outcome().is_none());
-        drop(completer);
-        assert!(second.outcome().is_some_and(|o| o.is_ok()));
         while store.maintain_step().unwrap() == Progress::Worked {}
         assert_eq!(store.pace(1 << 20), Duration::ZERO);
     }

@@ -8,17 +8,6 @@ use crate::open_files::OpenFilesStats;
 use crate::space::SpaceStats;
 use crate::tree::TreeStats;
 
-/// Writes given to [`Store::submit`] that have not completed yet.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SubmitStats {
-    /// Number of writes.
-    pub outstanding: u64,
-    /// Bytes of the outstanding batches. This memory is part of the log's buffers and tail.
-    pub batch_bytes: u64,
-    /// Additional memory for the bookkeeping, in bytes.
-    pub memory_bytes: u64,
-}
-
 /// All statistics of a store. Counters start at zero when the store is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct StoreStats {
@@ -28,8 +17,6 @@ pub struct StoreStats {
     pub log: LogStats,
     /// Delays of writers, by reason.
     pub stalls: StallStats,
-    /// Submitted writes that have not completed.
-    pub submits: SubmitStats,
     /// Free disk space, and the work waiting for more.
     pub space: SpaceStats,
     /// The work waiting because too many files are open.
@@ -40,7 +27,7 @@ pub struct StoreStats {
 
 impl StoreStats {
     /// Memory in use that counts toward [`Options::memory_limit`](crate::Options::memory_limit), in bytes: memtables,
-    /// including flushed ones that views still use, the log's tail and buffers, submitted writes, and the indexes,
+    /// including flushed ones that views still use, the log's tail and buffers, and the indexes,
     /// filters and block cache of the tables. Temporary memory of merges, scans and flushes is not included; an
     /// eighth of the limit is set aside for it and for the buffers.
     #[must_use]
@@ -49,7 +36,6 @@ impl StoreStats {
             + self.tree.held.memtable_bytes
             + self.log.tail_bytes
             + self.log.buffer_bytes
-            + self.submits.memory_bytes
             + self.tree.pinned_bytes
             + self.tree.unpinned_bytes
             + self.tree.cache_bytes
@@ -65,7 +51,6 @@ impl Store {
             tree: self.tree.stats(),
             log: self.log.stats(),
             stalls: self.throttle.stats(),
-            submits: self.outstanding.stats(),
             space: self.space(),
             open_files: self.open_files(),
             scrub: self.scrub_stats(),

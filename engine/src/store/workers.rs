@@ -54,8 +54,7 @@ impl Store {
     }
 
     /// Starts the background threads of an embedded store: flush, compaction, the flusher for buffered records, and
-    /// the log writer for submitted writes. Dropping the result completes outstanding writes, then stops and joins
-    /// the threads.
+    /// the preparer of log segments. Dropping the result stops and joins them.
     ///
     /// # Errors
     /// `Io` if a thread cannot be started.
@@ -63,11 +62,13 @@ impl Store {
         let failed = |e| Error::io("start a thread for", &self.dir, e);
         let flush = StoreWorker { store: Arc::clone(self), step: housekeeping_step, pause: Some(PAUSE) };
         let flusher = LogFlusher { store: Arc::clone(self), waited: false };
+        let preparer = StoreWorker { store: Arc::clone(self), step: prepare_step, pause: None };
         self.throttle.enable();
+        self.log.set_preparer(&self.wake_preparer);
         let mut threads = vec![
             WorkerThread::spawn("flush", self.wake_memtable_flush.clone(), flush).map_err(failed)?,
             WorkerThread::spawn("log-flusher", self.wake_log_flush.clone(), flusher).map_err(failed)?,
-            WorkerThread::spawn("log-writer", self.wake_completer.clone(), self.completer()).map_err(failed)?,
+            WorkerThread::spawn("log-preparer", self.wake_preparer.clone(), preparer).map_err(failed)?,
         ];
         threads.extend(self.spawn_compaction()?);
         threads.extend(self.spawn_checks()?);
@@ -298,6 +299,12 @@ fn log_step(store: &Store) -> Result<Progress> {
         store.apply_now();
     }
     Ok(progress)
+}
+
+/// The flush thread also prepares segments, but a flush can take longer than a segment lasts. That thread repeats a failed attempt,
+/// and reports the error.
+fn prepare_step(store: &Store) -> Result<Progress> {
+    Ok(store.log.prepare_step().unwrap_or(Progress::Idle))
 }
 
 fn apply_step(store: &Store) -> Result<Progress> {

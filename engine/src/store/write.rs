@@ -366,16 +366,13 @@ mod tests {
     }
 
     /// Truncates the log while a writer has synced its record but not committed it yet.
-    fn cut_beside(submitted: bool, write_again: bool) -> Result<Written> {
+    fn cut_beside(write_again: bool) -> Result<Written> {
         let store = store();
         store.write(&put(b"kept"), &[], Durability::Synced).unwrap();
         let truncating = store.truncating.lock().unwrap();
         let writer = std::thread::spawn({
             let store = Arc::clone(&store);
-            move || match submitted {
-                false => store.write(&put(b"mine"), &[], Durability::Synced),
-                true => store.submit(&put(b"mine"), &[], Durability::Synced).and_then(|c| c.wait()),
-            }
+            move || store.write(&put(b"mine"), &[], Durability::Synced)
         });
         assert_eq!(store.durable().wait(Lsn(2), Duration::from_secs(60)), Ok(true));
         store.log.truncate_above(Lsn(1), Lsn(1)).unwrap().unwrap();
@@ -391,11 +388,11 @@ mod tests {
 
     #[test]
     fn a_truncated_write_is_not_acknowledged() {
-        for (submitted, write_again) in [(false, false), (true, false), (false, true), (true, true)] {
-            let outcome = cut_beside(submitted, write_again);
+        for write_again in [false, true] {
+            let outcome = cut_beside(write_again);
             let told =
                 matches!(&outcome, Err(e @ Error::Indeterminate { .. }) if e.class() == ErrorClass::Indeterminate);
-            assert!(told, "submitted: {submitted}, another record in its place: {write_again}: {outcome:?}");
+            assert!(told, "another record in its place: {write_again}: {outcome:?}");
         }
     }
 

@@ -534,21 +534,15 @@ fn damage_in_the_middle_of_the_manifest_is_refused_with_its_offset() {
 #[test]
 fn after_a_log_failure_no_write_makes_unsynced_records_visible() {
     for (seed, word) in [(1, Durability::Written), (2, Durability::Buffered)] {
-        for submitted in [false, true] {
-            let mut world = World::new(seed);
-            world.act(&Action::Write(Durability::Synced, vec![(1, 10)], None)).unwrap();
-            world.act(&Action::Put(Keyspace::USER, vec![(2, 10)])).unwrap();
-            world.fs.fail_next_sync();
-            assert!(matches!(world.store().log().sync_to(Lsn(2)), Err(Error::Stopped(_))));
-            let mut batch = Batch::new();
-            batch.put(b"k", b"v").unwrap();
-            let refused = if submitted {
-                world.store().submit(&batch, &[], word).map(drop)
-            } else {
-                world.store().write(&batch, &[], word).map(drop)
-            };
-            assert!(matches!(refused, Err(Error::Stopped(_))), "{refused:?}");
-            assert_eq!((world.store().committed().get(), world.store().view().lsn()), (Lsn(1), Lsn(1)), "{word:?}");
-        }
+        let mut world = World::new(seed);
+        world.act(&Action::Write(Durability::Synced, vec![(1, 10)], None)).unwrap();
+        world.act(&Action::Put(Keyspace::USER, vec![(2, 10)])).unwrap();
+        world.fs.fail_next_sync();
+        assert!(matches!(world.store().log().sync_to(Lsn(2)), Err(Error::Stopped(_))));
+        let mut batch = Batch::new();
+        batch.put(b"k", b"v").unwrap();
+        let refused = world.store().write(&batch, &[], word);
+        assert!(matches!(refused, Err(Error::Stopped(_))), "{refused:?}");
+        assert_eq!((world.store().committed().get(), world.store().view().lsn()), (Lsn(1), Lsn(1)), "{word:?}");
     }
 }

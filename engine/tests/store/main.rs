@@ -33,7 +33,6 @@ mod repair;
 mod restore;
 mod scrub;
 mod stall;
-mod submit;
 mod sweep;
 mod table_memory;
 mod tails;

@@ -43,9 +43,8 @@ fn condition() -> impl Strategy<Value = ModelCondition> {
 
 fn write() -> impl Strategy<Value = Action> {
     let durability = prop_oneof![Just(Durability::Synced), Just(Durability::Written), Just(Durability::Buffered)];
-    let submitted = prop_oneof![2 => Just(false), 1 => Just(true)];
-    let parts = (durability, pairs(), proptest::option::weighted(0.3, condition()), submitted);
-    parts.prop_map(|(d, p, c, submitted)| if submitted { Action::Submit(d, p, c) } else { Action::Write(d, p, c) })
+    let parts = (durability, pairs(), proptest::option::weighted(0.3, condition()));
+    parts.prop_map(|(d, p, c)| Action::Write(d, p, c))
 }
 
 fn reading() -> impl Strategy<Value = Read> {
@@ -204,7 +203,7 @@ impl StateMachineTest for OnDisk {
 }
 
 /// What the traces must have done in total, whatever the seed.
-const REACHED: [&str; 65] = [
+const REACHED: [&str; 62] = [
     "put",
     "put elsewhere",
     "delete",
@@ -222,9 +221,6 @@ const REACHED: [&str; 65] = [
     "write synced",
     "write written",
     "write buffered",
-    "submit synced",
-    "submit written",
-    "submit buffered",
     "put if",
     "step",
     "pass",

@@ -9,7 +9,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::clock::SimClock;
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::log::SyncLatency;
-use mainstay_engine::store::{Durability, Identity, Store, SubmitStats};
+use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, Options, TimelineId};
 
 fn put(key: &[u8]) -> Batch {
@@ -142,41 +142,28 @@ fn the_memory_statistics_include_the_log_buffers() {
         let tree = s.tree.memtable_bytes + s.tree.held.memtable_bytes + s.tree.pinned_bytes + s.tree.unpinned_bytes;
         assert_eq!(
             s.memory_bytes() - tree - s.tree.cache_bytes - s.tree.admission_bytes - s.log.tail_bytes,
-            s.log.buffer_bytes + s.submits.memory_bytes
+            s.log.buffer_bytes
         );
-        (s.log.buffer_bytes as usize, s.submits)
+        s.log.buffer_bytes as usize
     };
-    assert!(beside().0 < BYTES / 2);
+    assert!(beside() < BYTES / 2);
     // The record has not been handed to the operating system yet.
     store.write(&large, &[], Durability::Buffered).unwrap();
-    assert!(store.log().buffered_bytes() >= BYTES && (BYTES..4 * BYTES).contains(&beside().0), "{:?}", beside());
+    assert!(store.log().buffered_bytes() >= BYTES && (BYTES..4 * BYTES).contains(&beside()), "{:?}", beside());
     // A group waiting for its sync stays in memory, and so does the next group.
     let stall = fs.stall_syncs();
     std::thread::scope(|s| {
         let writer = s.spawn(|| store.write(&large, &[], Durability::Synced));
         stall.wait_for(1);
         assert_eq!(store.log().buffered_bytes(), 0);
-        assert!((2 * BYTES..8 * BYTES).contains(&beside().0), "{:?}", beside());
+        assert!((2 * BYTES..8 * BYTES).contains(&beside()), "{:?}", beside());
         store.write(&large, &[], Durability::Buffered).unwrap();
-        assert!((3 * BYTES..12 * BYTES).contains(&beside().0), "{:?}", beside());
+        assert!((3 * BYTES..12 * BYTES).contains(&beside()), "{:?}", beside());
         drop(stall);
         writer.join().unwrap().unwrap();
     });
     // The buffers for the next group and for direct I/O remain allocated.
     store.log().step().unwrap();
-    let kept = beside().0;
+    let kept = beside();
     assert!(kept < 8 * BYTES, "{kept}");
-    let workers = store.start_background().unwrap();
-    let stall = fs.stall_syncs();
-    let submitted: Vec<_> =
-        (0..100).map(|n: u32| store.submit(&put(&n.to_be_bytes()), &[], Durability::Synced)).collect();
-    let SubmitStats { outstanding, batch_bytes, memory_bytes } = beside().1;
-    assert_eq!((outstanding, batch_bytes), (100, 100 * put(&[0; 4]).encoded_len() as u64));
-    assert!((100 * 100..100 * 1_000).contains(&memory_bytes), "{memory_bytes}");
-    drop(stall);
-    for completion in submitted {
-        completion.unwrap().wait().unwrap();
-    }
-    assert_eq!(beside().1, SubmitStats::default());
-    drop(workers);
 }

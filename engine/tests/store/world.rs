@@ -59,8 +59,6 @@ pub(crate) enum Action {
     Checkpoint,
     /// An embedded write, which also commits everything before it.
     Write(Durability, Vec<(u8, u16)>, Option<ModelCondition>),
-    /// An embedded write through `submit`. Without a background thread, the call completes the write.
-    Submit(Durability, Vec<(u8, u16)>, Option<ModelCondition>),
     /// An append with a condition, which considers everything appended before it.
     PutIf(Vec<(u8, u16)>, ModelCondition),
     Transact(Transaction),
@@ -99,9 +97,6 @@ impl Action {
             Action::Write(Durability::Synced, ..) => "write synced",
             Action::Write(Durability::Written, ..) => "write written",
             Action::Write(Durability::Buffered, ..) => "write buffered",
-            Action::Submit(Durability::Synced, ..) => "submit synced",
-            Action::Submit(Durability::Written, ..) => "submit written",
-            Action::Submit(Durability::Buffered, ..) => "submit buffered",
             Action::PutIf(..) => "put if",
             Action::Transact(_) => "transact",
             Action::Step => "step",
@@ -288,15 +283,9 @@ impl World {
         }
     }
 
-    fn write(
-        &mut self,
-        durability: Durability,
-        pairs: &[(u8, u16)],
-        condition: Option<ModelCondition>,
-        write: impl FnOnce(&Store, &Batch, &[Condition]) -> Result<()>,
-    ) -> Result<()> {
+    fn write(&mut self, durability: Durability, pairs: &[(u8, u16)], condition: Option<ModelCondition>) -> Result<()> {
         let batch = Self::puts(Keyspace::USER, pairs)?;
-        let done = self.under(condition, &batch, |s, c| write(s, &batch, c));
+        let done = self.under(condition, &batch, |s, c| s.write(&batch, c, durability).map(drop));
         // Weaker writes commit earlier records even if they are rejected themselves.
         self.committed = self.committed.max(self.store().committed().get().0 as usize);
         if done? {
@@ -348,16 +337,7 @@ impl World {
             Action::Freeze => self.store().tree().freeze(),
             Action::Cut(n) => self.cut(usize::from(*n))?,
             Action::Checkpoint => self.checkpoint()?,
-            Action::Write(durability, pairs, condition) => {
-                self.write(*durability, pairs, *condition, |s, b, c| s.write(b, c, *durability).map(drop))?;
-            }
-            Action::Submit(durability, pairs, condition) => {
-                self.write(*durability, pairs, *condition, |s, b, c| {
-                    let completion = s.submit(b, c, *durability)?;
-                    assert!(completion.outcome().is_some(), "nobody else would complete it");
-                    completion.wait().map(drop)
-                })?;
-            }
+            Action::Write(durability, pairs, condition) => self.write(*durability, pairs, *condition)?,
             Action::PutIf(pairs, condition) => {
                 let batch = Self::puts(Keyspace::USER, pairs)?;
                 let epoch = self.store().log().last().epoch;
