@@ -45,35 +45,12 @@ pub enum Bug {
     RemoveAfterEnd,
     /// Delete the files of any store without an identity before creating a new one.
     ClearAnything,
-}
-
-/// A rule of the tree to break in the tests of this crate. [`Bug`] is public and exhaustive, so it cannot get further variants.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TreeBug {
     /// Let a scan jump over a deleted range in a source that has newer keys.
     JumpOverNewerKeys,
     /// Leave a table out of a merge although a delete falls into it.
     SkipTableOfDelete,
     /// Move a value to a history table until its range delete, although a table above has replaced it earlier.
     IgnoreVersionsAbove,
-}
-
-#[cfg(test)]
-thread_local! {
-    /// The bug that is planted for this thread.
-    pub(crate) static TREE_BUG: std::cell::Cell<Option<TreeBug>> = const { std::cell::Cell::new(None) };
-}
-
-impl TreeBug {
-    #[cfg(test)]
-    pub(crate) fn is_planted(self) -> bool {
-        TREE_BUG.get() == Some(self)
-    }
-
-    #[cfg(not(test))]
-    pub(crate) const fn is_planted(self) -> bool {
-        false
-    }
 }
 
 #[cfg(feature = "sim")]

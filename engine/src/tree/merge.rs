@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::fault::TreeBug;
+use crate::fault::{Bug, planted};
 use crate::lsn::Lsn;
 use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
@@ -128,7 +128,7 @@ impl MergeSource {
 
 /// Returns whether a range delete is newer than everything in a source. Only the LSNs show that: a deeper level can be newer.
 fn is_older_than(max_lsn: Lsn, range: &RangeDelete) -> bool {
-    max_lsn < range.lsn || TreeBug::JumpOverNewerKeys.is_planted()
+    max_lsn < range.lsn || planted(Bug::JumpOverNewerKeys)
 }
 
 /// A source that has a current entry, with the first bytes of that entry's key. Comparing those bytes is usually

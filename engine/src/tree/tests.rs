@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use super::*;
 use crate::batch::{Batch, Keyspace, Op, ops};
 use crate::exec::Progress;
-use crate::fault::{TREE_BUG, TreeBug};
+use crate::fault::{Bug, plant};
 use crate::lsn::{Chain, ClusterId, CommitTs, TimelineId};
 use crate::record::{self, Header, Kind};
 use crate::rng::{Rng, SeededRng};
@@ -297,8 +297,8 @@ fn random_histories_equal_the_model_at_every_lsn() {
 
 #[test]
 fn the_model_detects_a_wrong_jump_and_a_wrongly_skipped_table() {
-    for bug in [TreeBug::JumpOverNewerKeys, TreeBug::SkipTableOfDelete] {
-        TREE_BUG.set(Some(bug));
+    for bug in [Bug::JumpOverNewerKeys, Bug::SkipTableOfDelete] {
+        let _planted = plant(bug);
         assert!((0..100).any(|seed| std::panic::catch_unwind(|| model_run(seed)).is_err()), "{bug:?}");
     }
 }

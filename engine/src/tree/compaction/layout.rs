@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use crate::fault::TreeBug;
+use crate::fault::{Bug, planted};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
@@ -29,7 +29,7 @@ impl KeySet for Table {
             // The merge will meet the same error, and report it.
             let Ok(_) = cursor.advance() else { return Some(from.to_vec()) };
             let entry = cursor.entry()?;
-            if entry.value.is_some() || !TreeBug::SkipTableOfDelete.is_planted() {
+            if entry.value.is_some() || !planted(Bug::SkipTableOfDelete) {
                 return Some(entry.key.to_vec());
             }
         }

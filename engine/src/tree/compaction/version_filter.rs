@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::fault::{Bug, TreeBug, planted};
+use crate::fault::{Bug, planted};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::EntryRef;
 use crate::tree::flushed_ranges::FlushedRangeDeletes;
@@ -112,8 +112,7 @@ impl VersionFilter {
         }
         // A delete above is dropped once no main table has an older version. If it came before the range delete, reads between
         // the two would then find this version in its history table.
-        let is_next =
-            |lsn: &Lsn| !self.others.may_have_newer(entry.key, *lsn) || TreeBug::IgnoreVersionsAbove.is_planted();
+        let is_next = |lsn: &Lsn| !self.others.may_have_newer(entry.key, *lsn) || planted(Bug::IgnoreVersionsAbove);
         Ok(deleted.filter(is_next).map_or(FilterDecision::Keep, FilterDecision::Superseded))
     }
 }

@@ -473,7 +473,7 @@ fn between_two_deletes() -> Option<String> {
 #[test]
 fn a_range_delete_does_not_prolong_the_history_of_a_deleted_value() {
     assert_eq!(between_two_deletes(), None);
-    TREE_BUG.set(Some(TreeBug::IgnoreVersionsAbove));
+    let _planted = plant(Bug::IgnoreVersionsAbove);
     assert_eq!(between_two_deletes().as_deref(), Some("old"), "the test does not reach the rule");
 }
 
