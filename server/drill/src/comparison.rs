@@ -108,7 +108,8 @@ pub fn read(path: &Path) -> anyhow::Result<Value> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
     read.with_context(|| format!("cannot read {name}"))?;
-    let json = mainstay_status::format::file::decode(&bytes).unwrap_or_default();
+    let json = mainstay_status::format::file::decode(&bytes, "the report.json of a drill");
+    let json = json.with_context(|| format!("cannot read {name}"))?;
     let report = serde_json::from_str(&json).with_context(|| format!("{name} is not the report.json of a drill"))?;
     ensure!(!scenarios(&report).is_empty(), "{name} is not the report.json of a drill, or has no run to compare");
     // The output of `-o json` has no number.

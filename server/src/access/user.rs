@@ -266,7 +266,7 @@ fn read_password() -> anyhow::Result<String> {
         return Err(usage("a terminal would show the password; pass it in a file or a pipe"));
     }
     let mut bytes = Vec::new();
-    let text = std::io::stdin().take(4096).read_to_end(&mut bytes).and_then(|_| file::decode(&bytes));
+    let text = std::io::stdin().take(4096).read_to_end(&mut bytes).and_then(|_| file::decode(&bytes, "the password"));
     let text = text.context("cannot read the password from stdin")?;
     Ok(text.lines().next().unwrap_or_default().trim_end_matches('\r').to_owned())
 }

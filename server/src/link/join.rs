@@ -144,12 +144,9 @@ fn read(file: &str) -> anyhow::Result<Invitation> {
     if file.starts_with(START) {
         return Err(usage("pass the invitation in a file, or with - on stdin, because other users can see arguments"));
     }
-    read.with_context(|| format!("cannot read {file}"))?;
-    // The invitation may be within a mail that has another encoding.
-    parse(
-        &mainstay_status::format::file::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()),
-    )
-    .ok_or_else(|| usage(format!("{file} contains no complete invitation; `mainstay link invite` prints one")))
+    let text = read.and_then(|_| mainstay_status::format::file::decode(&bytes, "the invitation"));
+    parse(&text.with_context(|| format!("cannot read {file}"))?)
+        .ok_or_else(|| usage(format!("{file} contains no complete invitation; `mainstay link invite` prints one")))
 }
 
 /// Finds an invitation in a text, which may also be the output of `link invite -o json`.

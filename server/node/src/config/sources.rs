@@ -198,7 +198,7 @@ fn read_bounded(path: &Path) -> std::io::Result<String> {
             "larger than {FILE_BYTES_MAX} bytes; is this a configuration file?"
         )));
     }
-    mainstay_status::format::file::decode(&bytes)
+    mainstay_status::format::file::decode(&bytes, "the settings")
 }
 
 #[cfg(test)]

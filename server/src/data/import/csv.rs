@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use clap::Args;
 
 use super::ambiguity::{Ambiguity, AmbiguityWarnings, EXPORT_CSV, is_of_shells};
-use super::lines::{LINE_BYTES_MAX, LineReader};
+use super::lines::{FORMATS, LINE_BYTES_MAX, LineReader};
 use super::record::{FIELDS, Record, resembled, unit_of};
 use crate::output;
 
@@ -78,7 +78,7 @@ impl Header {
         let value = columns.value_column.as_deref().unwrap_or("value");
         Err(format!(
             "{first:?} is neither a JSON object nor a CSV header with the columns {key:?} and {value:?}; add a header, or \
-             choose its columns with --key-column and --value-column"
+             choose its columns with --key-column and --value-column. {FORMATS}"
         ))
     }
 

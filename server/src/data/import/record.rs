@@ -9,6 +9,7 @@ use mainstay_status::format::text::unbase64;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
+use super::lines::FORMATS;
 use crate::connect::{check_key, check_value};
 use crate::output;
 
@@ -107,7 +108,9 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String
         INCOMPLETE => {
             return Err("the export or the restore that printed this input has failed, so keys are missing".to_owned());
         }
-        line if line.starts_with('[') => return Err(other_format(line).unwrap_or_default()),
+        line if line.starts_with('[') => {
+            return Err(format!("this is a JSON array, but each line must be one object; {FORMATS}"));
+        }
         _ => {}
     }
     let parsed = serde_json::from_str(line.trim_end()).map_err(|e| {
@@ -117,29 +120,7 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String
         let unit = unknown.and_then(resembled).map_or("", unit_of);
         format!("{} (column {}){unit}", text.split(" at line ").next().unwrap_or_default(), e.column())
     });
-    parsed
-        .and_then(|record| operation(record, now_us))
-        .map_err(|what| other_format(line).or_else(|| wrong_type(line)).unwrap_or(what))
-}
-
-/// Explains a line that comes from another program. Values in base64 look like any other text, so an array gets both commands.
-pub(super) fn other_format(line: &str) -> Option<String> {
-    const CONSUL: &str = "`consul kv export` writes values in base64, so its file needs \
-                          `jq -c '.[] | {key, value_base64: (.value // \"\")}' FILE | mainstay import -`";
-    const ETCD: &str = "`etcdctl get -w json` writes keys and values in base64, so its output needs \
-                        `jq -c '.kvs[]? | {key_base64: .key, value_base64: (.value // \"\")}' FILE | mainstay import -`";
-    let line = line.trim_start();
-    if line.starts_with('[') {
-        let plain = "use `jq -c '.[]' FILE | mainstay import -` if its values are plain text";
-        return Some(format!("this is a JSON array, but each line must be one object; {plain}. {CONSUL}"));
-    }
-    if line.starts_with(r#"{"header":"#) {
-        return Some(ETCD.to_owned());
-    }
-    let object: serde_json::Value = serde_json::from_str(line).ok()?;
-    let known = [("flags", CONSUL), ("kvs", ETCD), ("mod_revision", ETCD)];
-    let (field, advice) = known.into_iter().find(|(field, _)| object.get(field).is_some())?;
-    Some(format!("unknown field `{field}`; {advice}"))
+    parsed.and_then(|record| operation(record, now_us)).map_err(|what| wrong_type(line).unwrap_or(what))
 }
 
 /// Explains a key or a value that is not a string.

@@ -1,6 +1,9 @@
 //! The names and the encodings of files that people write.
 
+use std::io::{self, BufRead, Read};
 use std::path::PathBuf;
+
+use encoding_rs::{Decoder, DecoderResult, UTF_8};
 
 /// Replaces a leading `~/` with the home directory. Shells do not do that in `--data=~/db`, and nothing does in a file.
 ///
@@ -13,47 +16,111 @@ pub fn expand_home(path: impl Into<PathBuf>) -> PathBuf {
     }
 }
 
-/// Returns how to read the code units of a text that starts with these bytes, if it is UTF-16.
-pub fn utf16_order(head: &[u8]) -> Option<fn([u8; 2]) -> u16> {
-    match head {
-        [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => Some(u16::from_be_bytes),
-        _ => None,
+/// Why bytes are no text. The caller adds what it has expected.
+const NOT_TEXT: &str = "the file is not UTF-8, or UTF-16 with a byte order mark";
+const DECODED_BYTES: usize = 64 << 10;
+
+/// Reads the bytes of a file as UTF-8 text. A byte order mark decides their encoding, and is removed. Without one, they are UTF-8.
+///
+/// Invalid bytes are never replaced. They are an error, which comes after all text before them.
+#[derive(Debug)]
+pub struct TextReader<R> {
+    input: R,
+    decoder: Decoder,
+    decoded: io::Cursor<Vec<u8>>,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Open,
+    Ended,
+    Malformed,
+}
+
+impl<R: BufRead> TextReader<R> {
+    /// Reads from the start of a file.
+    pub fn new(input: R) -> Self {
+        Self { input, decoder: UTF_8.new_decoder(), decoded: io::Cursor::default(), state: State::Open }
+    }
+
+    fn decode_more(&mut self) -> io::Result<()> {
+        let bytes = self.input.fill_buf()?;
+        let is_last = bytes.is_empty();
+        let text = self.decoded.get_mut();
+        text.resize(DECODED_BYTES, 0);
+        let (result, read, written) = self.decoder.decode_to_utf8_without_replacement(bytes, text, is_last);
+        text.truncate(written);
+        self.decoded.set_position(0);
+        self.input.consume(read);
+        self.state = match result {
+            DecoderResult::Malformed(..) => State::Malformed,
+            DecoderResult::InputEmpty if is_last => State::Ended,
+            DecoderResult::InputEmpty | DecoderResult::OutputFull => State::Open,
+        };
+        Ok(())
     }
 }
 
-/// Decodes UTF-8 or UTF-16, and removes the byte order mark.
+impl<R: BufRead> Read for TextReader<R> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        while self.decoded.fill_buf()?.is_empty() {
+            match self.state {
+                State::Open => self.decode_more()?,
+                State::Ended => break,
+                State::Malformed => return Err(io::Error::new(io::ErrorKind::InvalidData, NOT_TEXT)),
+            }
+        }
+        self.decoded.read(buf)
+    }
+}
+
+/// Decodes a small file, such as settings or a password. `expected` names what it should contain.
 ///
 /// # Errors
-/// The text has another encoding.
-pub fn decode(bytes: &[u8]) -> std::io::Result<String> {
-    let text = match (utf16_order(bytes), bytes.as_chunks()) {
-        (None, _) => str::from_utf8(bytes).ok().map(str::to_owned),
-        // UTF-32 starts in the same way, and would have a zero after each character.
-        (Some(unit), (pairs, [])) => char::decode_utf16(pairs.iter().copied().map(unit))
-            .map(|c| c.ok().filter(|c| *c != '\0'))
-            .collect::<Option<String>>(),
-        (Some(_), _) => None,
-    };
-    let text = text.ok_or_else(|| std::io::Error::other("the encoding is neither UTF-8 nor UTF-16"))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+/// The bytes are invalid, or have a zero. Without that rule, UTF-16 without a byte order mark would pass for UTF-8.
+pub fn decode(bytes: &[u8], expected: &str) -> io::Result<String> {
+    let text = io::read_to_string(TextReader::new(bytes)).ok().filter(|text| !text.contains('\0'));
+    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{NOT_TEXT}; save {expected} as UTF-8")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn utf16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
+        text.encode_utf16().flat_map(order).collect()
+    }
+
     #[test]
-    fn a_text_is_the_same_in_every_encoding() {
-        let text = "pä😀 \r\n";
-        for saved in [text.to_owned(), format!("\u{feff}{text}")] {
-            assert_eq!(decode(saved.as_bytes()).unwrap(), text);
-            for order in [u16::to_le_bytes, u16::to_be_bytes] {
-                assert_eq!(decode(&saved.encode_utf16().flat_map(order).collect::<Vec<_>>()).unwrap(), text);
-            }
+    fn a_text_is_the_same_in_every_encoding_however_it_arrives() {
+        let text = "pä😀 \u{feff}\r\n".repeat(10_000);
+        let marked = format!("\u{feff}{text}");
+        let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(|order| utf16(&marked, order));
+        for saved in [text.as_bytes(), marked.as_bytes(), &little, &big] {
+            assert_eq!(decode(saved, "it").unwrap(), text);
+            let in_parts = TextReader::new(io::BufReader::with_capacity(4099, saved));
+            assert_eq!(io::read_to_string(in_parts).unwrap(), text);
         }
-        for other in [&b"p\xe4"[..], b"\xff\xfe\0\0p\0\0\0", b"\xff\xfep\0\n", b"\xff\xfe\0\xd8"] {
-            assert!(decode(other).is_err(), "{other:?}");
+        let bytewise = TextReader::new(io::BufReader::with_capacity(1, &little[..10]));
+        assert_eq!(io::read_to_string(bytewise).unwrap(), "pä😀");
+    }
+
+    #[test]
+    fn no_other_encoding_is_misread() {
+        let [little, big] = [u16::to_le_bytes, u16::to_be_bytes].map(|order| utf16("pass", order));
+        let utf32 = b"\xff\xfe\0\0p\0\0\0";
+        for other in [&b"p\xe4"[..], b"p\xe4ss", b"\xef\xbb", b"\xff\xfep\0\n", b"\xff\xfe\0\xd8", utf32, &little, &big]
+        {
+            let error = decode(other, "the password").unwrap_err().to_string();
+            assert!(error.contains("not UTF-8") && error.contains("the password"), "{other:?}: {error}");
         }
+    }
+
+    #[test]
+    fn the_text_before_an_invalid_byte_is_read_and_none_after_it() {
+        let (mut reader, mut text) = (TextReader::new(&b"a\nb\xff\nc"[..]), Vec::new());
+        assert!(reader.read_to_end(&mut text).is_err() && reader.read_to_end(&mut text).is_err());
+        assert_eq!(text, b"a\nb");
     }
 }

@@ -45,7 +45,7 @@ fn import_reads_the_files_of_editors_and_spreadsheets() {
     check(lines.as_bytes(), &[]);
     check(&utf16(&lines, u16::to_le_bytes), &[]);
     check(&zstd::encode_all(&utf16(&lines, u16::to_be_bytes)[..], 0).unwrap(), &[]);
-    check(&utf16(&csv("key\tvalue\r\nä😀\t$\r\n007\t"), u16::to_le_bytes), &[]);
+    check(&utf16(&csv("\u{feff}key\tvalue\r\nä😀\t$\r\n007\t"), u16::to_le_bytes), &[]);
     for text in [
         "key,value\nä😀,$\nkey,value\n007,\n",
         "\u{feff}Report;;\r\n\r\n\"Value\";KEY;\r\n$;ä😀;\r\n;;\r\n;007;\r\n",
@@ -63,29 +63,27 @@ fn import_names_what_it_cannot_read() {
     let node = start(&scratch, &[]);
     let file = scratch.join("file").display().to_string();
     for (bytes, says) in [
-        (&b"\x1f\x8b\x08\0"[..], "gzip -dc"),
+        (&b"\x1f\x8b\x08\0"[..], "not UTF-8; `import` reads JSON Lines and CSV"),
         (b"[\n{\"key\":\"a\",\"value\":\"1\"}\n]", "JSON array"),
         (b"{\n\"key\":\"a\"\n}", "on one line"),
         (b"{}\r{}\r", "CR alone"),
         (b"null\n", "the line is null"),
         (b"{\"key\":\"a\",\"value\":null}", "\"value\" is null"),
-        (b"\xff\xfe{\0\0\xd8", "not valid UTF-16"),
+        (b"\xff\xfe{\0\0\xd8", "not UTF-8"),
+        (b"k\0e\0y\0,\0v\0a\0l\0u\0e\0\r\0\n\0a\0,\0b\0", "UTF-16 with a byte order mark"),
+        (b"\0{\0}\0\n", "UTF-16 with a byte order mark"),
         (b"id,name\n1,Ada\n", "--key-column"),
         (b"key,value,ttl\na,1,5\n", "unknown column \"ttl\""),
         (b"key,value,ttl\na,1,3600\n", "in milliseconds, so multiply seconds by 1,000"),
         (b"key,value,expireat\na,1,1800000000\n", "multiply seconds by 1,000,000"),
         (b"{\"key\":\"a\",\"value\":\"1\",\"ttl\":3600}", "in milliseconds"),
-        (b"REDIS0010\xfa\x09redis-ver", "dump of Redis"),
-        (b"\0\0\0\0\0\0\0\0\x04\0\0\0\0\0\0\0\xed\xda\x0c\xed\x02\0", "--from etcd://"),
-        (b"SQLite format 3\0\x10\0", "sqlite3 -csv"),
-        (b"PGDMP\x01\x0e\0", "FORMAT csv"),
-        (b"\x89PNG\r\n\x1a\n\0\0\0\r", "binary data"),
+        (b"SQLite format 3\0\x10\0", "`import` reads JSON Lines and CSV"),
         (b"key|value\na|\"dark\" mode\n", "sqlite3 -csv"),
         (b"key,value,value\na,1,2\n", "twice"),
-        (b"key,value\na,K\xf6ln\n", "line 2: the text is not UTF-8"),
+        (b"key,value\na,K\xf6ln\n", "line 2: the file is not UTF-8"),
         (b"key,value\r\n\r\na,1,5\r\n", "line 3: the CSV row has more fields"),
         (b"Key,value\n,1\n", "line 2: the column \"Key\" is empty"),
-        (b"{\"key\":\"a\",\"flags\":0,\"value\":\"MQ==\"}", "`consul kv export` writes values in base64"),
+        (b"{\"key\":\"a\",\"flags\":0,\"value\":\"MQ==\"}", "unknown field `flags`"),
         (b"key,value\na\n", "line 2: missing \"value\""),
         (b"key,value\na,\"1\nb,2\n", "line 2: a quote in this CSV row is not closed"),
         (b"key,value\na,\"1\nb,\"2\"\n", "line 2: text follows a closing quote"),
@@ -142,28 +140,6 @@ fn a_schedule_that_never_comes_or_comes_too_often_gets_a_warning() {
         assert!(out.status.success(), "{out:?}");
         assert_eq!(String::from_utf8_lossy(&out.stderr).contains("warning: backup.schedule"), warns, "{out:?}");
     }
-}
-
-#[test]
-#[ignore = "needs jq"]
-fn the_advice_for_the_files_of_consul_and_etcd_gives_the_original_values() {
-    let scratch = Scratch::new();
-    let node = start(&scratch, &[]);
-    let file = scratch.join("file").display().to_string();
-    let consul = "[\n\t{\n\t\t\"key\": \"a\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"MTIzNA==\"\n\t},\n\t{\"key\":\"b\",\"value\":\"\"}\n]";
-    let etcd = r#"{"header":{"revision":3},"kvs":[{"key":"YQ==","mod_revision":2,"value":"MTIzNA=="},{"key":"Yg=="}],"count":2}"#;
-    for (text, program) in [(consul, "`consul kv export`"), (etcd, "`etcdctl get -w json`")] {
-        std::fs::write(&file, text).unwrap();
-        let said = String::from_utf8(run(&node, &["import", &file]).stderr).unwrap();
-        let advice = said.split(program).nth(1).and_then(|rest| rest.split('`').nth(1)).expect(&said);
-        let line = advice.replace("FILE", &format!("'{file}'")).replace("mainstay", &format!("'{BINARY}'"));
-        let out = Command::new("sh").args(["-c", &line]).env("MAINSTAY_ENDPOINTS", &node.client).output().unwrap();
-        assert_eq!(ok(&node, &["scan"]), "a\t1234\nb\t\n", "{line}: {out:?}");
-        ok(&node, &["delete", "--prefix", "", "--yes"]);
-    }
-    std::fs::write(&file, r#"{"key":"a","value":"MTIzNA=="}"#).unwrap();
-    ok(&node, &["import", &file]);
-    assert_eq!(ok(&node, &["scan"]), "a\tMTIzNA==\n");
 }
 
 #[test]
@@ -239,6 +215,7 @@ fn save_as(path: &Path, form: &str) {
     let bytes = match form {
         "BOM and CRLF" => windows.into_bytes(),
         "UTF-16" => utf16(&windows, u16::to_le_bytes),
+        "big-endian UTF-16" => utf16(&windows, u16::to_be_bytes),
         _ => utf16(&text, u16::to_be_bytes),
     };
     std::fs::write(path, bytes).unwrap();
@@ -265,7 +242,9 @@ fn secrets_and_settings_work_in_the_encodings_of_windows_and_in_the_home_directo
             std::fs::write(home.join(name), text).unwrap();
         }
         for name in ["node.toml", "node.crt", "node.key", "admin.crt", "admin.key", "backup.key", "token", "password"] {
-            save_as(&home.join(name), form);
+            // Only keys, certificates and tokens need no mark.
+            let is_text = ["node.toml", "password"].contains(&name);
+            save_as(&home.join(name), if is_text { form.trim_end_matches(" without a BOM") } else { form });
         }
         let mut node = TestNode::new(&home, 1, &["--config", "~/node.toml", "--repository", &home.bucket()]);
         node.env.push(("HOME".into(), home.path().display().to_string()));
@@ -279,6 +258,28 @@ fn secrets_and_settings_work_in_the_encodings_of_windows_and_in_the_home_directo
         let login = format!("authorization: Basic {}", BASE64_STANDARD.encode("shop:sésame 😀 "));
         let read = secure(&node.http, plain.path(), None, "GET /v1/kv/a", &[&login], "");
         assert_eq!(read, (200, "1".to_owned()), "{form}");
+    }
+}
+
+#[test]
+fn settings_passwords_and_invitations_in_other_encodings_are_refused() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let file = scratch.join("file").display().to_string();
+    for bytes in [utf16("# sesame\n", u16::to_le_bytes), b"# s\xe9same\n".to_vec()] {
+        std::fs::write(&file, bytes).unwrap();
+        check_refusal(&run(&node, &["config", "check", &file]), "settings", 2, &["not UTF-8", "the settings"]);
+        check_refusal(
+            &run(&node, &["link", "join", &file, "--name", "us"]),
+            "a link",
+            1,
+            &["not UTF-8", "the invitation"],
+        );
+        let mut password = Command::new(BINARY);
+        password
+            .args(["user", "password", "ada", "--endpoints", &node.client])
+            .stdin(std::fs::File::open(&file).unwrap());
+        check_refusal(&password.output().unwrap(), "a password", 1, &["not UTF-8", "the password"]);
     }
 }
 
