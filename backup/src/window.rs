@@ -39,15 +39,15 @@ impl fmt::Display for Window {
 }
 
 /// Formats a commit timestamp in UTC with all its microseconds: `2026-11-23T10:00:00.000000Z`.
-pub(crate) fn utc(ts: CommitTs) -> String {
+pub fn utc(ts: CommitTs) -> String {
     match i64::try_from(ts.0).ok().and_then(|us| jiff::Timestamp::from_microsecond(us).ok()) {
         Some(at) => format!("{at:.6}"),
-        None => ts.to_string(),
+        None => format!("@{}", ts.0),
     }
 }
 
-/// Formats a time of the store in UTC, without its fraction: `2026-11-23T10:00:00Z`.
-pub(crate) fn utc_seconds(ts: CommitTs) -> String {
+/// Formats a time in UTC, without its fraction: `2026-11-23T10:00:00Z`.
+pub fn utc_seconds(ts: CommitTs) -> String {
     utc(CommitTs(ts.0 - ts.0 % 1_000_000)).replace(".000000Z", "Z")
 }
 
@@ -59,6 +59,6 @@ mod tests {
     fn timestamps_print_as_utc_dates_with_microseconds() {
         assert_eq!(utc(CommitTs(0)), "1970-01-01T00:00:00.000000Z");
         assert_eq!(utc(CommitTs(1_709_210_096_000_007)), "2024-02-29T12:34:56.000007Z");
-        assert_eq!(utc(CommitTs(u64::MAX)), format!("{}us", u64::MAX));
+        assert_eq!(utc(CommitTs(u64::MAX)), format!("@{}", u64::MAX));
     }
 }

@@ -5,9 +5,11 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use jiff::civil::{Date, Time};
-use jiff::tz::{Offset, TimeZone};
+use jiff::tz::TimeZone;
 use jiff::{SignedDuration, SpanRelativeTo, Timestamp};
 use mainstay_backup::evidence::recovery::FailureTime;
+use mainstay_backup::window;
+use mainstay_engine::CommitTs;
 
 /// A position in the past: an LSN or a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +139,6 @@ fn parse_moment_at(text: &str, now: Timestamp) -> Result<u64, String> {
     if let Some(at) = printed_time(text) {
         return micros(at);
     }
-    reject_regional_date(text)?;
     if !text.ends_with(" ago")
         && let Some(at) = calendar_time(text, now)?
     {
@@ -161,39 +162,21 @@ fn unix_time(text: &str) -> Option<u64> {
     format!("{digits:0<16.16}").parse().ok().filter(|_| is_time)
 }
 
-/// Parses the times that programs print: RFC 3339, that of mail and HTTP, and those of `date -u`, Git and web servers.
+/// Parses the times that programs print: RFC 3339, that of mail and HTTP, and those of `date -u` and Git.
 fn printed_time(text: &str) -> Option<Timestamp> {
     let mail = || jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok();
     // That parser takes the name of an unknown zone for UTC.
     let has_offset = text.ends_with(|c: char| c.is_ascii_digit()) || text.ends_with(" GMT") || text.ends_with(" UTC");
-    let formats = ["%a %b %d %H:%M:%S %z %Y", "%a %b %d %H:%M:%S %Y %z", "%d/%b/%Y:%H:%M:%S %z"];
+    let formats = ["%a %b %d %H:%M:%S %z %Y", "%a %b %d %H:%M:%S %Y %z"];
     let other = || formats.iter().find_map(|format| Timestamp::strptime(format, text.replace("UTC", "+0000")).ok());
     text.parse().ok().or_else(|| mail().filter(|_| has_offset)).or_else(other)
-}
-
-/// Rejects a date such as 03.04.2026 or 03/04/26, and names the days that it can mean.
-fn reject_regional_date(text: &str) -> Result<(), String> {
-    let date = text.split([' ', ',']).next().unwrap_or_default();
-    let numbers: Option<Vec<i16>> = date.split(['.', '/', '-']).map(|n| n.parse().ok()).collect();
-    let Some(&[first @ 1..=31, second @ 1..=31, year]) = numbers.as_deref() else { return Ok(()) };
-    let year = if year < 100 { year + 2000 } else { year };
-    let reading = |month: i16, day: i16| {
-        let date: Date = format!("{year:04}-{month:02}-{day:02}").parse().ok()?;
-        Some(date.strftime("%F for %B %-d").to_string())
-    };
-    let mut readings: Vec<_> = reading(second, first).into_iter().chain(reading(first, second)).collect();
-    readings.dedup();
-    if readings.is_empty() {
-        return Err(format!("{date:?} is not a date; write it like 2026-11-23"));
-    }
-    Err(format!("the order of day and month in {date:?} differs between countries; write {}", readings.join(", or ")))
 }
 
 /// Parses a day, a time of day, or both, followed by a zone. Returns `None` if the text starts with neither.
 fn calendar_time(text: &str, now: Timestamp) -> Result<Option<Timestamp>, String> {
     let (word, after_word) = text.split_once(' ').unwrap_or((text, ""));
     let days_ago = ["today", "yesterday"].iter().position(|day| word.eq_ignore_ascii_case(day));
-    let date = text.get(..10).and_then(|date| date.replace('/', "-").parse::<Date>().ok());
+    let date = text.get(..10).and_then(|date| date.parse::<Date>().ok());
     let rest = match (days_ago, date) {
         (Some(_), _) => after_word,
         (None, Some(_)) => text.get(10..).unwrap_or_default().trim_start_matches([' ', 'T', 't']),
@@ -225,28 +208,14 @@ fn calendar_time(text: &str, now: Timestamp) -> Result<Option<Timestamp>, String
     Ok(Some(at))
 }
 
-/// Parses `Z`, `UTC`, `+02:00`, `+0200 CEST`, `UTC+2` or `Europe/Berlin`. Abbreviations alone are ambiguous.
+/// Parses `Z`, `UTC`, `+02:00` or `Europe/Berlin`.
 fn time_zone(text: &str) -> Option<TimeZone> {
-    if text.contains('/') {
-        return TimeZone::get(text).ok();
-    }
-    let text = text.to_ascii_uppercase();
-    let offset = text.trim_start_matches("UTC").trim_start_matches("GMT").trim_start();
-    if matches!(offset, "" | "Z") {
+    if ["", "Z", "UTC", "GMT"].iter().any(|name| text.eq_ignore_ascii_case(name)) {
         return Some(TimeZone::UTC);
     }
-    let sign = if offset.starts_with('-') { -1 } else { 1 };
-    let (offset, name) = offset.split_once(' ').unwrap_or((offset, "UTC"));
-    let digits = offset.strip_prefix(['+', '-'])?;
-    let (hours, minutes) = match digits.split_once(':') {
-        Some(both) => both,
-        None if digits.len() == 4 => digits.split_at_checked(2)?,
-        None => (digits, "0"),
-    };
-    let minutes = minutes.parse::<u8>().ok().filter(|minutes| *minutes < 60)?;
-    let seconds = i32::from(hours.parse::<u8>().ok()?) * 3600 + i32::from(minutes) * 60;
-    let is_abbreviation = name.len() > 2 && name.bytes().all(|b| b.is_ascii_alphabetic());
-    Offset::from_seconds(sign * seconds).ok().filter(|_| is_abbreviation).map(TimeZone::fixed)
+    // Abbreviations are ambiguous, and the parser would read `UTC+2` as POSIX does: two hours behind.
+    let is_plain = text.starts_with(['+', '-']) || text.contains('/');
+    jiff::fmt::temporal::DateTimeParser::new().parse_time_zone(text).ok().filter(|_| is_plain)
 }
 
 fn micros(at: Timestamp) -> Result<u64, String> {
@@ -255,15 +224,12 @@ fn micros(at: Timestamp) -> Result<u64, String> {
 
 /// Formats a time in UTC with microseconds: `2026-11-23T10:00:00.000000Z`.
 pub fn utc(micros: u64) -> String {
-    match i64::try_from(micros).ok().and_then(|us| Timestamp::from_microsecond(us).ok()) {
-        Some(at) => format!("{at:.6}"),
-        None => format!("@{micros}"),
-    }
+    window::utc(CommitTs(micros))
 }
 
 /// Formats a time in UTC with seconds: `2026-11-23T10:00:00Z`.
 pub fn utc_seconds(micros: u64) -> String {
-    utc(micros - micros % 1_000_000).replace(".000000", "")
+    window::utc_seconds(CommitTs(micros))
 }
 
 /// Returns the current time of this machine in microseconds since the Unix epoch.
@@ -353,16 +319,14 @@ mod tests {
         let now: Timestamp = "2026-11-23T10:00:00Z".parse().unwrap();
         for text in [
             "2026-11-22",
-            "2026/11/22",
             "Yesterday",
-            "yesterday 2:00 UTC+2",
+            "yesterday 2:00 +02:00",
             "2026-11-22  00:00:00 utc",
             "2026-11-22T05:30:00 +05:30",
-            "2026-11-21 19:00:00.000 -0500 EST",
+            "2026-11-21 19:00:00.000 -0500",
             "Sun Nov 22 00:00:00 UTC 2026",
             "Sun Nov 22 01:00:00 2026 +0100",
             "Sun, 22 Nov 2026 00:00:00 GMT",
-            "22/Nov/2026:00:00:00 +0000",
             "34:00:00 ago",
             "1795305600",
             "@1795305600.0",
@@ -381,8 +345,11 @@ mod tests {
             ("2026-11-23T09:45:00", "append Z"),
             ("06:42:19", "append Z"),
             ("11:00Z", "yesterday 11:00Z"),
-            ("03.04.2026 10:00", "2026-04-03 for April 3, or 2026-03-04 for March 4"),
-            ("11/23/26", "write 2026-11-23 for November 23"),
+            ("03.04.2026 10:00", "expected a time"),
+            ("11/23/26", "expected a time"),
+            ("2026/11/22", "expected a time"),
+            ("yesterday 2:00 UTC+2", "not a time zone"),
+            ("yesterday 2:00 +0200 CEST", "not a time zone"),
             ("2026-11-23 09:45 CST", "not a time zone"),
             ("2026-11-23 9:45 PM UTC", "24-hour"),
             ("Mon, 23 Nov 2026 09:45:00 CET", "expected a time"),
@@ -442,10 +409,7 @@ mod tests {
         for (ms, texts) in [
             (0, &["now", "@1700000000123456", "2023-11-14T10:00:00.000Z", "500ms ago"][..]),
             (100, &["2023-11-14T10:00:00.5Z", "@1700000000.5"]),
-            (
-                1000,
-                &["2023-11-14T10:00:00Z", "@1700000040", "1m 30s", "14/Nov/2023:10:00:00 +0100", "20231114T100000Z"],
-            ),
+            (1000, &["2023-11-14T10:00:00Z", "@1700000040", "1m 30s", "20231114T100000Z"]),
             (60_000, &["2023-11-14 10:00 UTC", "yesterday 3:12+05:30", "5 minutes ago", "-60m", "20231114T1000Z"]),
             (3_600_000, &["2h"]),
             (86_400_000, &["yesterday", "2023-11-14", "2023-11-14 +02:00", "2 days ago"]),

@@ -245,7 +245,7 @@ fn a_time_needs_a_zone() {
     restore("2026-11-23T10:00:00", &["append Z"]);
     restore("+15m", &["-15m"]);
     restore("soon", &["10 minutes ago"]);
-    restore("03/04/2026", &["2026-04-03 for April 3", "2026-03-04 for March 4"]);
+    restore("03/04/2026", &["expected a time such as"]);
     fails(&["events", "--since", "06:42:19"], 2, &["append Z"]);
     fails(&["restore", "--repository", "file:///nonexistent", "--data", "d"], 2, &["--to-latest"]);
     fails(&["restore", "--data", "d", "--to-latest"], 2, &["--repository"]);
