@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use data_encoding::HEXLOWER;
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 use object_store::path::Path;
 use ulid::Ulid;
@@ -40,7 +41,7 @@ impl ContentHash {
 
 impl fmt::Display for ContentHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|b| write!(f, "{b:02x}"))
+        HEXLOWER.encode_write(&self.0, f)
     }
 }
 
@@ -52,20 +53,9 @@ impl fmt::Debug for ContentHash {
 
 /// Parses `2 * N` lower-case hexadecimal digits.
 pub(crate) fn hex_bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digit = |b: u8| match b {
-        b'0'..=b'9' => Some(b - b'0'),
-        b'a'..=b'f' => Some(b - b'a' + 10),
-        _ => None,
-    };
     let mut out = [0; N];
-    if text.len() != 2 * N {
-        return None;
-    }
-    for (o, pair) in out.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-        let &[high, low] = pair else { return None };
-        *o = digit(high)? << 4 | digit(low)?;
-    }
-    Some(out)
+    // Listings parse millions of names, so this does not allocate.
+    (text.len() == 2 * N && HEXLOWER.decode_mut(text.as_bytes(), &mut out).is_ok()).then_some(out)
 }
 
 fn hex_u64(text: &str) -> Option<u64> {

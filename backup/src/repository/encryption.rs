@@ -78,7 +78,7 @@ impl Key {
     /// Returns the secret as text, for a key file.
     #[must_use]
     pub fn secret_text(&self) -> String {
-        self.secret.iter().map(|b| format!("{b:02x}")).collect()
+        data_encoding::HEXLOWER.encode(&self.secret)
     }
 
     /// Returns an id that names the key and says nothing about the secret.

@@ -167,8 +167,8 @@ pub(crate) fn run(global: &GlobalArgs, command: CertCommand) -> anyhow::Result<E
 fn create_ca(args: &CreateCaArgs) -> anyhow::Result<CreateOutput> {
     let key = KeyPair::generate()?;
     // CAs need different names. Otherwise, a certificate of another CA looks like a forged one of this CA.
-    let id: String =
-        CertificateParams::default().key_identifier(&key).iter().take(4).map(|b| format!("{b:02x}")).collect();
+    let mut id = mainstay_status::format::text::hex(&CertificateParams::default().key_identifier(&key));
+    id.truncate(8);
     let mut params = params(&format!("Mainstay CA {id}"), None, args.days)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -110,7 +110,7 @@ struct Table {
 
 impl From<&PlacedTable> for Table {
     fn from(t: &PlacedTable) -> Self {
-        let blake3 = t.file.blake3.iter().map(|b| format!("{b:02x}")).collect();
+        let blake3 = mainstay_status::format::text::hex(&t.file.blake3);
         let bytes = t.file.bytes;
         let entries = t.file.entries;
         Self { level: t.level, id: id(t.file.id), bytes, entries, blake3 }

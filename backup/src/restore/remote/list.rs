@@ -5,11 +5,11 @@
 
 use std::path::Path;
 
+use data_encoding::HEXLOWER;
 use mainstay_engine::fs::{Fs, read_file, write_atomic};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
-use crate::names::hex_bytes;
 use crate::repository::documents::TableRef;
 use crate::repository::spelling::{TextForm, text};
 
@@ -46,15 +46,11 @@ pub(super) struct TableEnd(pub(super) Vec<u8>);
 
 impl TextForm for TableEnd {
     fn to_text(&self) -> String {
-        self.0.iter().map(|b| format!("{b:02x}")).collect()
+        HEXLOWER.encode(&self.0)
     }
 
     fn from_text(text: &str) -> Option<Self> {
-        let bytes = text.as_bytes().chunks(2).map(|pair| {
-            let [byte] = hex_bytes::<1>(str::from_utf8(pair).ok()?)?;
-            Some(byte)
-        });
-        bytes.collect::<Option<_>>().map(Self)
+        HEXLOWER.decode(text.as_bytes()).ok().map(Self)
     }
 }
 

@@ -1,28 +1,19 @@
 //! Bytes as text: hexadecimal, base64, and text without control characters. Every form is lossless.
 
-use std::fmt::Write as _;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
 /// Encodes bytes as two hexadecimal digits each.
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut out, b| {
-        let _ = write!(out, "{b:02x}");
-        out
-    })
+    HEXLOWER.encode(bytes)
 }
 
 /// Decodes hexadecimal digits. Returns `None` if the text is invalid.
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |c: &u8| char::from(*c).to_digit(16).and_then(|d| u8::try_from(d).ok());
-    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-    if !rest.is_empty() {
-        return None;
-    }
-    pairs.iter().map(|[high, low]| Some(digit(high)? << 4 | digit(low)?)).collect()
+    HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()
 }
 
 /// Bytes in JSON: a string if they are UTF-8, else `{"base64": "…"}`.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::http::Uri;
 use mainstay_engine::Lsn;
 use mainstay_status::format::time;
+use percent_encoding::percent_decode_str;
 
 use crate::service::{Failure, ReadOptions};
 
@@ -24,9 +25,9 @@ impl QueryParameters {
         }
     }
 
-    /// Reads the parameters, whatever their names are. A text with a stray `%` stands for itself.
+    /// Reads the parameters, whatever their names are. A stray `%` stands for itself.
     pub(crate) fn all(uri: &Uri) -> Self {
-        let bytes = |text: &str| decode(&text.replace('+', " ")).unwrap_or_else(|| text.into());
+        let bytes = |text: &str| percent_decode_str(&text.replace('+', " ")).collect::<Vec<_>>();
         let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         Self(pairs.map(|(name, value)| (String::from_utf8_lossy(&bytes(name)).into_owned(), bytes(value))).collect())
@@ -107,22 +108,11 @@ fn warn_once(warning: Option<String>) {
     }
 }
 
-/// Decodes a percent-encoded text. Returns `None` if a `%` has no two hexadecimal digits.
+/// Decodes a percent-encoded text. Returns `None` if a `%` has no two hexadecimal digits: its sender has not encoded the text.
 pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, after)) = rest.split_first() {
-        rest = after;
-        if *first != b'%' {
-            out.push(*first);
-            continue;
-        }
-        let ([high, low], after) = rest.split_first_chunk()?;
-        let digit = |c: u8| char::from(c).to_digit(16);
-        out.push(u8::try_from(digit(*high)? * 16 + digit(*low)?).ok()?);
-        rest = after;
-    }
-    Some(out)
+    let bytes: Vec<_> = percent_decode_str(text).collect();
+    // Three characters have become one byte for each `%`, unless one was stray.
+    (bytes.len() + 2 * text.matches('%').count() == text.len()).then_some(bytes)
 }
 
 #[cfg(test)]
