@@ -175,36 +175,6 @@ pub(crate) const LASTING: [&str; 8] =
 /// The events that give the cluster another primary, which is when most is at stake.
 pub(crate) const CHANGES_OF_PRIMARY: [&str; 4] = ["kill-primary", "stop", "switchover", "replace"];
 
-/// The events with which the last release has known faults, so its node is upgraded first.
-pub(crate) const NEED_UPGRADE: [&str; 26] = [
-    "damage-log",
-    "damage-old-log",
-    "roll-back",
-    "account-lost",
-    "bucket-damages",
-    "copy-damages",
-    "rolling-restart",
-    "mark",
-    "stop",
-    "slow",
-    "narrow",
-    "full-disk",
-    "damage",
-    "wrong-clock",
-    "set-back-one",
-    "set-back-all",
-    "clone",
-    "region-returns",
-    "other-settings",
-    "bucket-forgets",
-    "bucket-freezes",
-    "bucket-forbids",
-    "copy-misbehaves",
-    "mode",
-    "remove",
-    "replace",
-];
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;

@@ -175,6 +175,13 @@ impl Cluster {
     }
 
     async fn found(&mut self) -> anyhow::Result<()> {
+        let mode = self.add_founders()?;
+        self.nodes.iter_mut().try_for_each(|node| node.start(&mode, None))?;
+        self.must_settle().await
+    }
+
+    /// Prepares the first members. Returns the flags that choose the mode at their first start.
+    fn add_founders(&mut self) -> anyhow::Result<String> {
         let count: u32 = self.setup.option("nodes").unwrap_or("1").parse()?;
         for _ in 0..count {
             self.add_node("voter")?;
@@ -189,12 +196,9 @@ impl Cluster {
             node.set_flag("--peers", (count > 1).then(|| peers.join(",")).as_deref());
             if let Some(old) = self.binaries.old.as_ref().filter(|_| node.id == 1 && self.setup.has("old-node")) {
                 node.binary.clone_from(old);
-                node.backup_flags
-                    .truncate(node.backup_flags.iter().position(|f| f == "--copy-to").unwrap_or(usize::MAX));
             }
-            node.start(&mode, None)?;
         }
-        self.must_settle().await
+        Ok(mode)
     }
 
     /// Adds everything that needs a working cluster.
@@ -213,9 +217,7 @@ impl Cluster {
             let token = self.shell().must("user token app").await?.trim().to_owned();
             let file = self.dir.join("app.password");
             fs::write(&file, PASSWORD)?;
-            // The last release has no passwords.
-            let has_password =
-                self.setup.has("password") && !self.setup.has("old-node") && self.binaries.knows("--token-without-tls");
+            let has_password = self.setup.has("password");
             if has_password {
                 self.shell().must(&format!("user password app < {}", file.display())).await?;
             }
@@ -316,7 +318,7 @@ impl Cluster {
         let mut words = format!("--repository {}", repository.url());
         for (feature, flags) in [
             ("encrypted", &*format!(" --key-file {}", self.key_file().display())),
-            ("retention", " --rolled backup.keep=5s --rolled backup.schedule=*/10_*_*_*_*_*"),
+            ("retention", " --set backup.keep=5s --set backup.schedule=*/10_*_*_*_*_*"),
             ("objectives", " --set recovery.rpo=20s --set recovery.enforce_rpo=true --set recovery.rto=10m"),
         ] {
             words += if self.setup.has(feature) { flags } else { "" };
@@ -336,7 +338,7 @@ impl Cluster {
         }
         let mut words = "--archive-interval-ms 200".to_owned();
         for (feature, flags) in [
-            ("throttled", " --rolled backup.upload_rate=1MB --set archive.object_bytes=64KiB"),
+            ("throttled", " --set backup.upload_rate=1MB --set archive.object_bytes=64KiB"),
             ("test-restores", " --set archive.test_restore_interval_s=4"),
         ] {
             words += if self.setup.has(feature) { flags } else { "" };
@@ -483,7 +485,7 @@ impl Cluster {
         until(limit, async || {
             let client = self.client(side)?;
             let write = mainstay_client::Write::new().put("probe", "1").replicated();
-            // An old release and a cluster in mode async may not wait for replicas, but a read waits for the commit.
+            // A cluster in mode async may not wait for replicas, but a read waits for the commit.
             let is_written = client.write(write).await.is_ok() || client.put("probe", "1").await.is_ok();
             Ok(is_written && client.get("probe").await.is_ok())
         })
@@ -499,3 +501,6 @@ pub(crate) fn last_error(node: &SoakNode) -> String {
         .map(|error| format!("node {}: {error}", node.id))
         .unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,4 +1,4 @@
-//! What this machine and the binary under test can do.
+//! The binaries under test, and what this machine can do.
 
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -17,8 +17,6 @@ pub(crate) struct Binaries {
     pub(crate) binary: PathBuf,
     /// The binary of the last release.
     pub(crate) old: Option<PathBuf>,
-    /// The output of `mainstay server --help`.
-    help: String,
 }
 
 impl Binaries {
@@ -34,29 +32,20 @@ impl Binaries {
             return Err(unshare().arg(&this).args(std::env::args_os().skip(1)).env(IS_APART, "1").exec().into());
         }
         let binary = binary.unwrap_or_else(|| this.with_file_name("mainstay"));
-        let help = Command::new(&binary).args(["server", "--help"]).output();
-        let help = help.with_context(|| format!("cannot run {}; build it, or pass --binary", binary.display()))?;
+        let version = Command::new(&binary).arg("--version").output();
+        version.with_context(|| format!("cannot run {}; build it, or pass --binary", binary.display()))?;
         if let Some(old) = &old {
             Command::new(old).arg("--version").output().with_context(|| format!("cannot run {}", old.display()))?;
         }
-        Ok(Self { binary, old, help: String::from_utf8_lossy(&help.stdout).into_owned() })
-    }
-
-    /// Whether a node has this flag.
-    pub(crate) fn knows(&self, flag: &str) -> bool {
-        self.help.contains(flag)
+        Ok(Self { binary, old })
     }
 
     /// The needs of features and events that are not met.
     pub(crate) fn missing(&self) -> Vec<&'static str> {
-        let has_timers = Command::new("grep").args(["-qF", SHORT_TIMERS]).arg(&self.binary).status();
         let all = [
-            ("short-timers", has_timers.is_ok_and(|status| status.success())),
             ("small-disks", can_mount()),
             ("faketime", crate::node::faketime().is_some()),
             ("old-node", self.old.is_some()),
-            ("plain-users", self.knows("--token-without-tls")),
-            ("copy", self.knows("--copy-to")),
         ];
         all.into_iter().filter(|(_, is_there)| !is_there).map(|(name, _)| name).collect()
     }

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use fastrand::Rng;
 
-use crate::catalog::{CHANGES_OF_PRIMARY, EVENTS, Event, FEATURES, LASTING, MODES, NAMES, NEED_UPGRADE};
+use crate::catalog::{CHANGES_OF_PRIMARY, EVENTS, Event, FEATURES, LASTING, MODES, NAMES};
 use crate::story::{Line, Story};
 
 /// Number of stories of which the one with the most new pairs is played.
@@ -42,8 +42,7 @@ fn pairs(features: &[&'static str], events: &[&'static str]) -> BTreeSet<Pair> {
     let with = |event: &'static str| {
         features.iter().chain(events.iter().filter(move |other| **other < event)).map(move |x| (*x, event))
     };
-    let is_possible = |(first, event): &Pair| *first != "old-node" || !NEED_UPGRADE.contains(event);
-    events.iter().copied().flat_map(with).filter(is_possible).collect()
+    events.iter().copied().flat_map(with).collect()
 }
 
 fn is_async(features: &[&str]) -> bool {
@@ -53,7 +52,7 @@ fn is_async(features: &[&str]) -> bool {
 #[derive(Debug)]
 pub(crate) struct Search {
     rng: Rng,
-    /// The features that this machine and this binary lack.
+    /// The features that this machine lacks.
     missing: Vec<&'static str>,
     tried: BTreeSet<Pair>,
     /// For each event, the share of its recent stories that have kept all promises.
@@ -116,7 +115,6 @@ impl Search {
                 name if MODES.contains(&name) => mode == Some(&name),
                 // All nodes must agree on them.
                 "plain-users" if features.contains(&"tls") => false,
-                "short-timers" | "plain-users" if features.contains(&"old-node") => false,
                 // Only with a lag do these modes differ from the others.
                 "lines" if is_async(&features) => true,
                 // Many other features and events need these.
@@ -156,10 +154,6 @@ impl Search {
             // The other clusters have one node, and no further features.
             let is_elsewhere = event.needs.iter().all(|need| *need == "links") && self.rng.u8(..4) == 0;
             let name = NAMES[if is_elsewhere { count - 1 } else { 0 }];
-            if is_old && NEED_UPGRADE.contains(&event.name) {
-                self.add(&mut draft.story, "upgrade eu.1; settle eu");
-            }
-            is_old &= !NEED_UPGRADE.contains(&event.name);
             draft.old_events += usize::from(is_old);
             is_old &= event.name != "upgrade";
             let first = draft.story.0.len();

@@ -55,6 +55,7 @@ const ADVICE: &[(&str, Step)] = &[
     ("scrub", Step::AsPrinted),
     ("backup create", Step::AsPrinted),
     ("cluster switchover", Step::AsPrinted),
+    ("cluster replace", Step::AsPrinted),
     ("runbook repository-damaged", Step::Run(Cow::Borrowed("backup create"))),
     ("runbook data-damaged", Step::Run(Cow::Borrowed("repair"))),
     ("give all nodes the newest key", Step::Restart),
@@ -235,6 +236,10 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
         Step::Run(words) => {
             world.ledger.entries().time_may_jump |= words.contains("correct-time");
             let output = cluster.shell().run_printed(&words).await?;
+            if let Some((old, new)) = words.strip_prefix("cluster replace ").and_then(|ids| ids.split_once(" --with "))
+            {
+                cluster.note_replacement(old.parse()?, new.parse()?, output.code == 0).await?;
+            }
             return Ok(if output.code == 0 { String::new() } else { output.err });
         }
         Step::Remove(id) => drop(cluster.shell().run(&format!("cluster remove {id}")).await?),
@@ -299,5 +304,7 @@ mod tests {
     fn a_command_is_taken_with_its_printed_flags() {
         let text = "repair the disk, see `mainstay status`, and run `mainstay repair --node a:1` or `mainstay repair --data DIR`";
         assert_eq!(advised(text), [Step::Run("repair --node a:1".into())]);
+        let text = "After `mainstay cluster replace 8 --with 1`, the cluster would survive; see `mainstay runbook zone-critical`";
+        assert_eq!(advised(text), [Step::Run("cluster replace 8 --with 1".into())]);
     }
 }

@@ -244,6 +244,16 @@ impl Cluster {
         Ok(listed["members"].as_array().map(|all| all.iter().filter(|member| member["part"] == "voter").count()))
     }
 
+    /// Notes the outcome of `cluster replace`.
+    pub(crate) async fn note_replacement(&mut self, old: u32, new: u32, is_done: bool) -> anyhow::Result<()> {
+        if is_done {
+            let node = self.node(new)?;
+            node.part = "voter".to_owned();
+            node.set_flag("--part", None);
+        }
+        self.note_removal(old, is_done).await
+    }
+
     /// Stops a node that is removed.
     pub(crate) async fn note_removal(&mut self, id: u32, is_certain: bool) -> anyhow::Result<()> {
         let Ok(node) = self.node(id) else { return Ok(()) };
@@ -270,12 +280,7 @@ impl Cluster {
             let is_done =
                 self.shell().run(&format!("cluster replace {old} --with {new} --wait 10s --timeout 4s")).await?.code
                     == 0;
-            if is_done {
-                let node = self.node(new)?;
-                node.part = "voter".to_owned();
-                node.set_flag("--part", None);
-            }
-            self.note_removal(old, is_done).await?;
+            self.note_replacement(old, new, is_done).await?;
         }
         Ok(true)
     }

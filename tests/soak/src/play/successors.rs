@@ -117,8 +117,7 @@ impl Cluster {
 
     /// The printed command has given the successor the copy, the schedule and the objectives of the old cluster.
     async fn check_settings(&mut self, restored: &RestoredNode) -> anyhow::Result<()> {
-        // A primary of the last release stores only some of them.
-        if self.may_be_off || self.setup.has("old-node") {
+        if self.may_be_off {
             return Ok(());
         }
         let mut wrong = None;
@@ -210,8 +209,7 @@ impl World {
         }
         if let Some(restored) = &restored {
             cluster.printed_flags = Some(restored.flags.clone());
-            let flag = if cluster.binaries.knows("--take-over") { "--take-over" } else { "" };
-            cluster.node(id)?.start(flag, None)?;
+            cluster.node(id)?.start("--take-over", None)?;
         }
         let leads = cluster.wait_for_successor(id).await?;
         cluster.confirm_users().await?;
