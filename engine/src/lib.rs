@@ -19,6 +19,8 @@
 //!
 //! All modules except [`db`] are for building a node: a write-ahead log of hash-chained records, a log-structured merge tree
 //! that indexes its committed part, the store that combines them, and the interfaces to files, time, randomness and threads.
+//! They may change in any release.
+//!
 //! The engine uses no async runtime, network, environment variables or logging. It returns errors and statistics instead.
 
 cfg_if::cfg_if! {
