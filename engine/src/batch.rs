@@ -146,7 +146,7 @@ impl Batch {
 
     /// Number of operations.
     #[must_use]
-    pub const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.count
     }
 
@@ -320,7 +320,8 @@ impl Batch {
     ///
     /// # Errors
     /// `Malformed` if it violates the format or a limit.
-    pub fn decode(body: &[u8]) -> Result<Self, Malformed> {
+    #[cfg(any(test, feature = "sim"))]
+    pub(crate) fn decode(body: &[u8]) -> Result<Self, Malformed> {
         let mut ranges = false;
         let (ops, count) = check(body, |op| ranges |= matches!(op, Op::DeleteRange { .. }))?;
         Ok(Self { ops: ops.to_vec(), count, ranges })

@@ -23,7 +23,7 @@ impl<'a> Cursor<'a> {
 
     /// Number of bytes not read yet.
     #[must_use]
-    pub const fn remaining(&self) -> usize {
+    pub(crate) const fn remaining(&self) -> usize {
         self.rest.len()
     }
 
@@ -45,7 +45,7 @@ impl<'a> Cursor<'a> {
     }
 
     /// Reads all remaining bytes.
-    pub fn take_rest(&mut self) -> &'a [u8] {
+    pub(crate) fn take_rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.rest)
     }
 
@@ -72,7 +72,7 @@ impl<'a> Cursor<'a> {
     ///
     /// # Errors
     /// `Malformed` if fewer bytes remain.
-    pub fn u16(&mut self) -> Result<u16, Malformed> {
+    pub(crate) fn u16(&mut self) -> Result<u16, Malformed> {
         self.array().map(u16::from_le_bytes)
     }
 
@@ -182,7 +182,7 @@ pub fn put_slice(out: &mut Vec<u8>, bytes: &[u8]) {
 
 /// Length of `value` as a varint, in bytes.
 #[must_use]
-pub const fn varint_len(value: u64) -> usize {
+pub(crate) const fn varint_len(value: u64) -> usize {
     let bits = 64 - (value | 1).leading_zeros() as usize;
     bits.div_ceil(7)
 }

@@ -31,7 +31,7 @@ impl Decoder {
     ///
     /// # Errors
     /// The first panic, with the input that caused it.
-    pub fn replay(&self, files: &[(String, Vec<u8>)], variations: usize) -> Result<usize, String> {
+    pub(crate) fn replay(&self, files: &[(String, Vec<u8>)], variations: usize) -> Result<usize, String> {
         let decode = |name: &str, bytes: &[u8]| {
             catch_unwind(AssertUnwindSafe(|| (self.run)(bytes)))
                 .map_err(|_| format!("{}: {name} made it panic; the bytes are {bytes:02x?}", self.name))

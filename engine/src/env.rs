@@ -11,7 +11,7 @@ use crate::fs::os::OsFs;
 use crate::rng::{OsRng, Rng};
 
 /// Ends the process after a failed sync, because data may have been lost \[I3\]. Tests record the call instead.
-pub type FatalHook = Arc<dyn Fn(&str) + Send + Sync>;
+pub(crate) type FatalHook = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Everything the engine needs from the outside. Cheap to clone.
 #[derive(Clone)]

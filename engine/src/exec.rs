@@ -159,7 +159,7 @@ impl WorkerThread {
     ///
     /// # Errors
     /// As [`WorkerThread::spawn`].
-    pub fn spawn_in_background(name: &str, wake: Wake, worker: impl Worker + 'static) -> std::io::Result<Self> {
+    pub(crate) fn spawn_in_background(name: &str, wake: Wake, worker: impl Worker + 'static) -> std::io::Result<Self> {
         Self::spawn_at(name, wake, BACKGROUND, worker)
     }
 
@@ -167,7 +167,7 @@ impl WorkerThread {
     ///
     /// # Errors
     /// As [`WorkerThread::spawn`].
-    pub fn spawn_for_spare_time(name: &str, wake: Wake, worker: impl Worker + 'static) -> std::io::Result<Self> {
+    pub(crate) fn spawn_for_spare_time(name: &str, wake: Wake, worker: impl Worker + 'static) -> std::io::Result<Self> {
         Self::spawn_at(name, wake, IDLE, worker)
     }
 

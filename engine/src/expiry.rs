@@ -65,7 +65,7 @@ pub fn indexed_key(entry: &Entry) -> Result<Vec<u8>> {
 }
 
 /// A hook that adds to the batch that deletes an expired key. It gets the key and the metadata of its value.
-pub type OnExpiry = dyn Fn(&mut Batch, &[u8], &[u8]) -> Result<()>;
+pub(crate) type OnExpiry = dyn Fn(&mut Batch, &[u8], &[u8]) -> Result<()>;
 
 /// Deletes expired keys, and remembers how far it has scanned their index.
 #[derive(Debug, Default)]

@@ -45,7 +45,7 @@ cfg_if::cfg_if! {
         pub mod limits;
         pub mod log;
         pub mod lsn;
-        pub mod open_files;
+        mod open_files;
         pub mod record;
         pub mod restore;
         pub mod rng;

@@ -14,7 +14,7 @@ pub const SESSION_IDLE_US: u64 = 3_600_000_000;
 pub const METADATA_BYTES_MAX: usize = 4 * 1024;
 /// Maximum commit timestamp in microseconds since 1970. Records with later timestamps are rejected, because no record
 /// could follow them. The limit leaves room for adding durations.
-pub const COMMIT_TS_MAX: u64 = u64::MAX / 2;
+pub(crate) const COMMIT_TS_MAX: u64 = u64::MAX / 2;
 /// Maximum size of a log segment in bytes. Recovery reads a whole segment into memory.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// By how much the LSN jumps when a restore or a forced failover starts a new timeline, so that records of the old

@@ -16,7 +16,7 @@ pub struct OpenFilesStats {
     /// A flush is waiting.
     pub flush_waits: bool,
     /// A merge is waiting.
-    pub merge_waits: bool,
+    pub(crate) merge_waits: bool,
     /// The next log segment is waiting to be created.
     pub segment_waits: bool,
     /// Writes that need another log segment or memtable are rejected. Reads continue.

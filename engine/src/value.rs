@@ -31,7 +31,7 @@ impl<'a> Value<'a> {
 
     /// Length of the encoded form in bytes.
     #[must_use]
-    pub const fn encoded_len(&self) -> usize {
+    pub(crate) const fn encoded_len(&self) -> usize {
         let expiry = if self.expiry.is_some() { 8 } else { 0 };
         let metadata =
             if self.metadata.is_empty() { 0 } else { varint_len(self.metadata.len() as u64) + self.metadata.len() };
@@ -39,7 +39,7 @@ impl<'a> Value<'a> {
     }
 
     /// Appends the encoded value.
-    pub fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut flags = 0;
         if self.expiry.is_some() {
             flags |= HAS_EXPIRY;

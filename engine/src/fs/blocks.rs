@@ -2,7 +2,7 @@
 
 use super::DIRECT_BYTES;
 
-/// A buffer whose memory address is a multiple of [`DIRECT_BYTES`].
+/// A buffer whose memory address is a multiple of `DIRECT_BYTES`.
 #[derive(Debug, Default)]
 pub struct Blocks {
     /// Allocated at its full size, because growing it would change the address.
@@ -14,38 +14,32 @@ pub struct Blocks {
 impl Blocks {
     /// Returns the number of bytes.
     #[must_use]
-    pub const fn len(&self) -> usize {
+    pub(crate) const fn len(&self) -> usize {
         self.len
-    }
-
-    /// Whether the buffer is empty.
-    #[must_use]
-    pub const fn is_empty(&self) -> bool {
-        self.len == 0
     }
 
     /// Returns the size of the allocated memory in bytes.
     #[must_use]
-    pub const fn memory(&self) -> usize {
+    pub(crate) const fn memory(&self) -> usize {
         self.raw.capacity()
     }
 
     /// Returns the bytes.
     #[must_use]
-    pub fn as_slice(&self) -> &[u8] {
+    pub(crate) fn as_slice(&self) -> &[u8] {
         self.raw.get(self.start..self.start + self.len).unwrap_or_default()
     }
 
     /// Appends bytes.
-    pub fn push(&mut self, bytes: &[u8]) {
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
         self.reserve(bytes.len());
         let at = self.start + self.len;
         self.raw[at..at + bytes.len()].copy_from_slice(bytes);
         self.len += bytes.len();
     }
 
-    /// Appends zeros up to the next multiple of [`DIRECT_BYTES`].
-    pub fn pad(&mut self) {
+    /// Appends zeros up to the next multiple of `DIRECT_BYTES`.
+    pub(crate) fn pad(&mut self) {
         let padded = self.len.next_multiple_of(DIRECT_BYTES);
         self.reserve(padded - self.len);
         self.raw[self.start + self.len..self.start + padded].fill(0);
@@ -53,13 +47,13 @@ impl Blocks {
     }
 
     /// Removes all bytes outside of `range`.
-    pub fn keep(&mut self, range: std::ops::Range<usize>) {
+    pub(crate) fn keep(&mut self, range: std::ops::Range<usize>) {
         self.raw.copy_within(self.start + range.start..self.start + range.end, self.start);
         self.len = range.len();
     }
 
     /// Removes all bytes.
-    pub const fn clear(&mut self) {
+    pub(crate) const fn clear(&mut self) {
         self.len = 0;
     }
 
@@ -92,7 +86,7 @@ mod tests {
                 model.resize(model.len().next_multiple_of(DIRECT_BYTES), 0);
             }
             assert!(blocks.as_slice() == model, "{n}");
-            assert!(blocks.is_empty() || blocks.as_slice().as_ptr().addr().is_multiple_of(DIRECT_BYTES), "{n}");
+            assert!(blocks.len() == 0 || blocks.as_slice().as_ptr().addr().is_multiple_of(DIRECT_BYTES), "{n}");
             if n % 4 == 0 {
                 let range = model.len() / 3..model.len() / 2;
                 blocks.keep(range.clone());
@@ -100,6 +94,6 @@ mod tests {
             }
         }
         blocks.clear();
-        assert!(blocks.is_empty() && blocks.as_slice().is_empty());
+        assert!(blocks.as_slice().is_empty());
     }
 }

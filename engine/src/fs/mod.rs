@@ -23,7 +23,7 @@ mod window;
 pub use blocks::Blocks;
 
 /// Alignment in bytes of writes through [`Fs::open_direct`]. Common disks have no larger blocks.
-pub const DIRECT_BYTES: usize = 4096;
+pub(crate) const DIRECT_BYTES: usize = 4096;
 
 /// Number of bytes after which the writer of a large file syncs it. One large sync would delay those of the log on that disk.
 pub const SYNC_BYTES: u64 = 1 << 20;
@@ -122,7 +122,7 @@ pub trait Fs: Send + Sync + Debug {
     /// Opens an existing file for writes that bypass the page cache and are durable when they return. Returns `None` if
     /// the file system does not support this.
     ///
-    /// Offset, length and memory address of a write must be multiples of [`DIRECT_BYTES`]; see [`Blocks`]. Such a write
+    /// Offset, length and memory address of a write must be multiples of `DIRECT_BYTES`; see [`Blocks`]. Such a write
     /// does not make the writes of other handles durable.
     ///
     /// # Errors

@@ -112,11 +112,6 @@ impl SimFs {
         self.0.disk().end_process();
     }
 
-    /// Replaces the disk with an empty one and ends the process.
-    pub fn wipe(&self) {
-        self.0.disk().wipe();
-    }
-
     /// Creates a directory and its parents with durable names. Does not count as I/O.
     ///
     /// # Errors

@@ -34,11 +34,11 @@ pub struct CheckedSegment {
     /// The file.
     pub file: LogFile,
     /// Number of valid records that continue the log.
-    pub records: u64,
+    pub(crate) records: u64,
     /// Position of the last valid record.
-    pub end: Position,
+    pub(crate) end: Position,
     /// Offset after the last valid record.
-    pub end_offset: u64,
+    pub(crate) end_offset: u64,
 }
 
 /// The result of [`check_log`].

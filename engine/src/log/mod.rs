@@ -145,7 +145,7 @@ impl Log {
     }
 
     /// Appends a record with the next LSN and the commit timestamp `max(last + 1, wall)`. It can be read at once. It
-    /// is durable after [`Log::sync_to`], or when [`Log::durable`] reaches it.
+    /// is durable after [`Log::sync_to`], or when `Log::durable` reaches it.
     ///
     /// # Errors
     /// Nothing was appended after: `Limit` if the body is too large, `Malformed` for a timeline start (use
@@ -168,7 +168,7 @@ impl Log {
     ///
     /// # Errors
     /// As [`Log::append`].
-    pub fn append_with(
+    pub(crate) fn append_with(
         &self,
         kind: Kind,
         epoch: Epoch,
@@ -283,7 +283,8 @@ impl Log {
     ///
     /// # Errors
     /// As [`Log::append`].
-    pub fn mark(&self, sync: bool) -> Result<()> {
+    #[cfg(test)]
+    fn mark(&self, sync: bool) -> Result<()> {
         self.shared.mark(sync)
     }
 
@@ -312,13 +313,13 @@ impl Log {
 
     /// Highest LSN appended.
     #[must_use]
-    pub fn appended(&self) -> &Watermark {
+    pub(crate) fn appended(&self) -> &Watermark {
         &self.shared.appended
     }
 
     /// Highest LSN synced to this disk.
     #[must_use]
-    pub fn durable(&self) -> &Watermark {
+    pub(crate) fn durable(&self) -> &Watermark {
         &self.shared.durable
     }
 
@@ -495,7 +496,7 @@ impl Log {
     ///
     /// # Errors
     /// `Io` if a file cannot be removed; `Stopped`.
-    pub fn remove_spares(&self) -> Result<usize> {
+    pub(crate) fn remove_spares(&self) -> Result<usize> {
         self.shared.remove_spares()
     }
 
@@ -514,7 +515,7 @@ impl Log {
     /// Whether the log above the tables has become so long that a flush is due even if the memtables are small. This
     /// happens with many records that contain no entries.
     #[must_use]
-    pub fn log_flush_is_due(&self, flushed: Lsn, applied: Lsn) -> bool {
+    pub(crate) fn log_flush_is_due(&self, flushed: Lsn, applied: Lsn) -> bool {
         self.shared.bytes_between(flushed, applied) > self.shared.flush_due_bytes
     }
 

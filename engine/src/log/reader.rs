@@ -84,7 +84,7 @@ impl Reader {
     }
 
     /// Returns the next records up to `upto`: at most `max_bytes`, but at least one record. `None` if there is none
-    /// yet. Records above [`super::Log::durable`] may still be truncated.
+    /// yet. Records above the durable LSN may still be truncated.
     ///
     /// # Errors
     /// `LogGone` if the records were released. `Record` if records that this reader has returned were truncated:

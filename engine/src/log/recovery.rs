@@ -38,17 +38,17 @@ use crate::watermark::Watermark;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     /// The end of the log. Everything up to here is durable now.
-    pub end: Position,
+    pub(crate) end: Position,
     /// The oldest LSN that can be read.
-    pub oldest: Lsn,
+    pub(crate) oldest: Lsn,
     /// Number of records read: those not in the tables, and earlier ones in the same segment.
-    pub records: u64,
+    pub(crate) records: u64,
     /// Unfinished writes after the end, if there were any.
     pub torn: Option<TornTail>,
     /// Whether an interrupted truncation was completed.
-    pub finished_cut: bool,
+    pub(crate) finished_cut: bool,
     /// Whether a new log was created.
-    pub created: bool,
+    pub(crate) created: bool,
 }
 
 /// Bytes of unfinished writes, which recovery has replaced with zeros. None of them was ever acknowledged as durable.

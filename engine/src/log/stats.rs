@@ -51,7 +51,7 @@ pub struct LogStats {
     /// Segments created by reusing a released file.
     pub segments_recycled: u64,
     /// Released segments that were deleted.
-    pub segments_removed: u64,
+    pub(crate) segments_removed: u64,
     /// Durations of the syncs.
     pub sync_latency: SyncLatency,
 }

@@ -25,10 +25,11 @@ impl Store {
 }
 
 impl WriteGroup<'_> {
-    /// [`Store::append_at_time`] as a part of this group.
+    /// [`Store::append_as`] for a batch that depends on its commit timestamp. `make` runs with the lock that orders all
+    /// writes, so it must be quick and must not call the store. Nothing is written if it returns `None`.
     ///
     /// # Errors
-    /// Those of `Store::append_at_time`.
+    /// Those of `make` and of [`Store::append`].
     pub fn append_at_time<B: Borrow<Batch>>(
         &mut self,
         id: WriteId,

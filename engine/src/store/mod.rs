@@ -403,7 +403,12 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::get`].
-    pub fn get_with<R>(&self, keyspace: Keyspace, key: &[u8], read: impl FnOnce(Lsn, &[u8]) -> R) -> Result<Option<R>> {
+    pub(crate) fn get_with<R>(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        read: impl FnOnce(Lsn, &[u8]) -> R,
+    ) -> Result<Option<R>> {
         self.tree.get_with(keyspace, key, read)
     }
 

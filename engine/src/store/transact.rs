@@ -284,7 +284,7 @@ mod tests {
             assert!(!store.close_epoch(epoch, start));
             Ok(Some(&batch))
         };
-        store.append_at_time(id, epoch, during_a_write).unwrap();
+        store.group().append_at_time(id, epoch, during_a_write).unwrap();
         assert!(!store.close_epoch(epoch, start));
         let last = store.append(epoch, &batch, &[]).unwrap();
 

@@ -1,6 +1,5 @@
 //! Writes: appending records in order, and the blocking write of an embedded store.
 
-use std::borrow::Borrow;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
@@ -9,7 +8,7 @@ use super::transact::OrderGuard;
 use super::{Durability, Store, WriteId};
 use crate::batch::{Batch, Condition};
 use crate::error::{Error, Result};
-use crate::lsn::{CommitTs, Epoch, Lsn, Position};
+use crate::lsn::{Epoch, Lsn, Position};
 use crate::record::{Kind, Record, TimelineStart};
 use crate::tree::View;
 
@@ -23,7 +22,7 @@ pub struct Written {
     /// Epoch and LSN of the record, its chain hash and commit timestamp.
     pub position: Position,
     /// The durability that the write has reached.
-    pub durability: Durability,
+    pub(crate) durability: Durability,
 }
 
 impl Store {
@@ -49,20 +48,6 @@ impl Store {
         let mut group = self.group();
         let order = self.order_if(Some(epoch), conditions)?;
         group.append_next(id, &order.last, order.now, batch)
-    }
-
-    /// [`Store::append_as`] for a batch that depends on its commit timestamp. `make` runs with the lock that orders all
-    /// writes, so it must be quick and must not call the store. Nothing is written if it returns `None`.
-    ///
-    /// # Errors
-    /// Those of `make` and of [`Store::append`].
-    pub fn append_at_time<B: Borrow<Batch>>(
-        &self,
-        id: WriteId,
-        epoch: Epoch,
-        make: impl FnOnce(CommitTs) -> Result<Option<B>>,
-    ) -> Result<Option<Position>> {
-        self.group().append_at_time(id, epoch, make)
     }
 
     /// [`Store::append`] for a small record that must be written although the disk is nearly full, because it leads to
@@ -322,7 +307,7 @@ mod tests {
     fn store_on(fs: &Arc<SimFs>) -> Arc<Store> {
         let dir = Path::new("/data");
         fs.prepare_dir(dir).unwrap();
-        let (env, _) = Env::sim(Arc::clone(fs), SimClock::new(CommitTs(1_000_000)), 1);
+        let (env, _) = Env::sim(Arc::clone(fs), SimClock::new(crate::CommitTs(1_000_000)), 1);
         let identity = Identity { cluster: ClusterId(1), timeline: TimelineId(1) };
         Arc::new(Store::create(env, dir, &Options::tiny(), identity).unwrap())
     }

@@ -58,7 +58,7 @@ pub struct TableProperties {
     /// Commit timestamp of the newest record that the table was made from.
     pub newest: CommitTs,
     /// Earliest and latest expiry in microseconds of commit time, or zero if no entry expires.
-    pub expiry: (u64, u64),
+    pub(crate) expiry: (u64, u64),
     /// Highest superseding LSN of a history table; zero for other tables.
     pub superseded: Lsn,
     /// The parts of the file, in order.
@@ -196,14 +196,6 @@ impl TableView {
             lsn: r.lsn,
         };
         self.0.ranges().iter().map(view).collect()
-    }
-
-    /// Returns LSN and commit timestamp of the records that the table was made from, as far as the table has them.
-    ///
-    /// # Errors
-    /// `Corruption` or `Io`.
-    pub fn times(&self) -> Result<Vec<(Lsn, CommitTs)>> {
-        Ok(self.0.times()?.iter().collect())
     }
 
     /// Iterates over the data blocks. A damaged block yields an error, and the iteration continues.

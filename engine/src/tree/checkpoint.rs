@@ -80,7 +80,7 @@ impl Tree {
     /// Flushes the tree, and creates the directory `to` with a copy of it. `to` must be on the same file system, and
     /// its parent must exist. The checkpoint is durable when this returns.
     ///
-    /// After a crash, `to` may exist without containing a tree ([`Tree::exists`]). Remove it before the next attempt.
+    /// After a crash, `to` may exist without containing a tree (`Tree::exists`). Remove it before the next attempt.
     ///
     /// # Errors
     /// `Directory` if `to` exists, `DiskFull`, `Io` (`to` is removed then), `Stopped`.

@@ -88,7 +88,7 @@ impl Tree {
 
     /// Returns the errors of all damaged tables, in no particular order.
     #[must_use]
-    pub fn damage(&self) -> Vec<String> {
+    pub(crate) fn damage(&self) -> Vec<String> {
         lock(&self.damaged.0).values().cloned().collect()
     }
 

@@ -379,15 +379,15 @@ fn edit_follows(rest: &[u8]) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManifestSummary {
     /// The tables contain all records up to this position.
-    pub position: Position,
+    pub(crate) position: Position,
     /// The tables, in the order of the manifest.
     pub tables: Vec<TableFile>,
     /// The first LSN of each epoch.
-    pub epoch_history: Vec<(Epoch, Lsn)>,
+    pub(crate) epoch_history: Vec<(Epoch, Lsn)>,
     /// The record that started the timeline; `None` if the tree has none.
-    pub timeline: Option<TimelineStart>,
+    pub(crate) timeline: Option<TimelineStart>,
     /// The lowest readable LSN.
-    pub history_floor: Lsn,
+    pub(crate) history_floor: Lsn,
 }
 
 /// Returns the state in a checkpoint's manifest, which must be complete.

@@ -173,7 +173,7 @@ impl Tree {
     ///
     /// # Errors
     /// `Io`.
-    pub fn exists(env: &Env, dir: &Path) -> Result<bool> {
+    pub(crate) fn exists(env: &Env, dir: &Path) -> Result<bool> {
         manifest_file::exists(&*env.fs, &manifest_dir(dir))
     }
 
@@ -477,7 +477,12 @@ impl Tree {
     ///
     /// # Errors
     /// `Corruption` with the damaged block, or `Io`. Other keys stay readable.
-    pub fn get_with<R>(&self, keyspace: Keyspace, key: &[u8], read: impl FnOnce(Lsn, &[u8]) -> R) -> Result<Option<R>> {
+    pub(crate) fn get_with<R>(
+        &self,
+        keyspace: Keyspace,
+        key: &[u8],
+        read: impl FnOnce(Lsn, &[u8]) -> R,
+    ) -> Result<Option<R>> {
         let (version, lsn, ts) = self.published.now();
         view::look_up(&version, lsn, ts, keyspace, key, read)
     }

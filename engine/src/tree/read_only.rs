@@ -7,11 +7,11 @@ use std::sync::Arc;
 use super::manifest::whole_state;
 use super::memtable::Memtable;
 use super::version::TreeVersion;
-use super::{Tree, TreeStats, View, open_tables, tables_dir};
+use super::{Tree, View, open_tables, tables_dir};
 use crate::env::Env;
 use crate::error::Result;
 use crate::limits::Options;
-use crate::lsn::{CommitTs, Lsn, Position};
+use crate::lsn::{Lsn, Position};
 use crate::suspects::SuspectFiles;
 use crate::table::cache::BlockCache;
 
@@ -68,19 +68,5 @@ impl ReadOnly {
     /// As [`Tree::view_at`].
     pub fn view_at(&self, lsn: Lsn) -> Result<View> {
         self.0.view_at(lsn)
-    }
-
-    /// Returns a view of the data at an older time.
-    ///
-    /// # Errors
-    /// As [`Tree::view_at_time`].
-    pub fn view_at_time(&self, ts: CommitTs) -> Result<View> {
-        self.0.view_at_time(ts)
-    }
-
-    /// Returns the statistics.
-    #[must_use]
-    pub fn stats(&self) -> TreeStats {
-        self.0.stats()
     }
 }

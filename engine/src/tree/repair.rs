@@ -29,7 +29,7 @@ impl Tree {
     /// # Errors
     /// `Directory` if the tree has no such table; `Corruption` with the path of `source` if that is damaged or another
     /// table; `DiskFull`, `Io`. The tree is unchanged then. `Stopped` after a failed sync.
-    pub fn repair_table(&self, id: u128, source: &Path) -> Result<()> {
+    pub(crate) fn repair_table(&self, id: u128, source: &Path) -> Result<()> {
         self.stop.check()?;
         let file = self.named(id)?;
         let copy = verified_copy(&self.env, &self.tables_dir, &file, source, &self.stop)?;

@@ -22,20 +22,20 @@ pub struct LevelStats {
     /// Number of entries, including deletes.
     pub entries: u64,
     /// Number of deletes.
-    pub deletes: u64,
+    pub(crate) deletes: u64,
 }
 
 /// Resources that the tree no longer needs, but views and scans still use. They are freed with the last of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HeldStats {
     /// Number of replaced versions of the tree that are still used.
-    pub versions: u64,
+    pub(crate) versions: u64,
     /// Time since the oldest of them was replaced, in microseconds. The view or scan that uses it is older.
-    pub oldest_us: u64,
+    pub(crate) oldest_us: u64,
     /// Memory of flushed memtables, in bytes.
     pub memtable_bytes: u64,
     /// Size of obsolete table files, in bytes.
-    pub table_bytes: u64,
+    pub(crate) table_bytes: u64,
 }
 
 /// Entries that flushes and compactions dropped, by reason. The numbers of written and dropped entries must add up to
@@ -43,15 +43,15 @@ pub struct HeldStats {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DroppedStats {
     /// Replaced by a newer version before the history window.
-    pub superseded: u64,
+    pub(crate) superseded: u64,
     /// Deleted by a range delete before the history window.
     pub range_deleted: u64,
     /// Deletes that no longer hide any older version.
-    pub deletes: u64,
+    pub(crate) deletes: u64,
     /// Expired before the history window.
-    pub expired: u64,
+    pub(crate) expired: u64,
     /// Old versions that left the history window.
-    pub history: u64,
+    pub(crate) history: u64,
 }
 
 /// Statistics of a tree. Counters start at zero when the tree is opened.

@@ -412,12 +412,6 @@ impl Disk {
         self.end_process();
     }
 
-    pub(super) fn wipe(&mut self) {
-        self.names = DirectoryTree::new();
-        self.files.clear();
-        self.end_process();
-    }
-
     pub(super) fn set_capacity(&mut self, bytes: u64) {
         self.capacity = bytes;
     }

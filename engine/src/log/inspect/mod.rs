@@ -31,9 +31,9 @@ pub(super) const WINDOW_BYTES: usize = 256 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
     /// Sequence number of the segment, which is also its name.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// Length of the file in bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// Identifies the frames of the current use of the file.
     pub salt: u32,
     /// The position before the first record.
@@ -63,7 +63,7 @@ pub struct LogFile {
     /// Path of the file.
     pub path: PathBuf,
     /// Sequence number in the file name.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// Length of the file in bytes.
     pub bytes: u64,
     /// State according to the header.

@@ -35,7 +35,7 @@ impl Tree {
     ///
     /// # Errors
     /// `DiskFull` and `TooManyFiles` (the outputs are removed, so try again later), `Io`, or `Stopped` after a failed
-    /// sync. A damaged table is not an error, see [`Tree::damage`].
+    /// sync. A damaged table is not an error, see `Tree::damage`.
     pub fn compact_step(&self) -> Result<Progress> {
         self.compact(false, STEP_BYTES)
     }
@@ -45,7 +45,7 @@ impl Tree {
     ///
     /// # Errors
     /// As [`Tree::compact_step`].
-    pub fn settle_step(&self) -> Result<Progress> {
+    pub(crate) fn settle_step(&self) -> Result<Progress> {
         self.compact(true, STEP_BYTES)
     }
 

@@ -102,7 +102,6 @@ fn reading_a_checkpoint_does_not_change_it() {
     assert_eq!((copy.position(), copy.history_floor()), (positions[positions.len() - 1], floor));
     assert_eq!(all(&copy.view()), want);
     assert_eq!(all(&copy.view_at(old.lsn).unwrap()), want_old);
-    assert_eq!(all(&copy.view_at_time(old.ts).unwrap()), want_old);
     drop(copy);
     assert!(contents(&to) == before, "reading changed something");
 }

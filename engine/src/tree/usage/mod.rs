@@ -23,11 +23,11 @@ const LIVE_STEPS: u64 = 1 << 19;
 #[non_exhaustive]
 pub struct UsageQuery<'a> {
     /// The prefix whose children are listed. It need not end with the separator.
-    pub prefix: &'a [u8],
+    pub(crate) prefix: &'a [u8],
     /// If it is empty, all children are single keys.
-    pub separator: &'a [u8],
+    pub(crate) separator: &'a [u8],
     /// Maximum number of children.
-    pub limit: usize,
+    pub(crate) limit: usize,
 }
 
 impl<'a> UsageQuery<'a> {
