@@ -68,6 +68,10 @@ impl LineReader {
         if line.len() > LINE_BYTES_MAX {
             return Err(format!("the line is longer than {LINE_BYTES_MAX} bytes; {FORMATS}"));
         }
+        // UTF-16 without a byte order mark passes for UTF-8, also where it was appended to a file. So does a tail of zeros.
+        if line.contains(&0) {
+            return Err(format!("the file is not UTF-8 text, because it has a zero byte; {FORMATS}"));
+        }
         self.text = String::from_utf8(line).map_err(|e| e.to_string())?;
         Ok(!self.text.is_empty())
     }

@@ -9,7 +9,7 @@ use mainstay_status::format::time;
 use tokio::sync::mpsc;
 
 use super::csv::{ColumnArgs, Header};
-use super::lines::{FORMATS, LineReader};
+use super::lines::LineReader;
 use super::record::{self, Operation};
 
 /// Maximum size of a batch. A larger record gets its own batch.
@@ -117,10 +117,6 @@ impl BatchReader {
         while lines.advance_to_record().map_err(|what| InputError { line: lines.number, what })? {
             let line = lines.number;
             let invalid = |what| InputError { line, what };
-            // UTF-16 without a byte order mark, and many binary files, pass for UTF-8. No JSON or CSV header has a zero.
-            if is_first && lines.text.contains('\0') {
-                return Err(invalid(format!("the file is not UTF-8 text, because it has zero bytes; {FORMATS}")));
-            }
             if is_first && lines.text.trim().contains('\r') {
                 let what = r"the lines end with CR alone; use `tr '\r' '\n' < FILE | mainstay import -`";
                 return Err(invalid(what.to_owned()));

@@ -16,8 +16,6 @@ pub fn expand_home(path: impl Into<PathBuf>) -> PathBuf {
     }
 }
 
-/// Why bytes are no text. The caller adds what it has expected.
-const NOT_TEXT: &str = "the file is not UTF-8, or UTF-16 with a byte order mark";
 const DECODED_BYTES: usize = 64 << 10;
 
 /// Reads the bytes of a file as UTF-8 text. A byte order mark decides their encoding, and is removed. Without one, they are UTF-8.
@@ -68,7 +66,7 @@ impl<R: BufRead> Read for TextReader<R> {
             match self.state {
                 State::Open => self.decode_more()?,
                 State::Ended => break,
-                State::Malformed => return Err(io::Error::new(io::ErrorKind::InvalidData, NOT_TEXT)),
+                State::Malformed => return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8")),
             }
         }
         self.decoded.read(buf)
@@ -81,7 +79,10 @@ impl<R: BufRead> Read for TextReader<R> {
 /// The bytes are invalid, or have a zero. Without that rule, UTF-16 without a byte order mark would pass for UTF-8.
 pub fn decode(bytes: &[u8], expected: &str) -> io::Result<String> {
     let text = io::read_to_string(TextReader::new(bytes)).ok().filter(|text| !text.contains('\0'));
-    text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, format!("{NOT_TEXT}; save {expected} as UTF-8")))
+    let why = || format!("the file is not UTF-8 text; save {expected} as UTF-8, or as UTF-16 with a byte order mark");
+    let text = text.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, why()))?;
+    // Some programs add a mark to a file that has one. It must not become a part of a password.
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
 #[cfg(test)]
@@ -102,6 +103,7 @@ mod tests {
             let in_parts = TextReader::new(io::BufReader::with_capacity(4099, saved));
             assert_eq!(io::read_to_string(in_parts).unwrap(), text);
         }
+        assert_eq!(decode("\u{feff}\u{feff}pass".as_bytes(), "it").unwrap(), "pass");
         let bytewise = TextReader::new(io::BufReader::with_capacity(1, &little[..10]));
         assert_eq!(io::read_to_string(bytewise).unwrap(), "pä😀");
     }

@@ -71,6 +71,8 @@ fn import_names_what_it_cannot_read() {
         (b"{\"key\":\"a\",\"value\":null}", "\"value\" is null"),
         (b"\xff\xfe{\0\0\xd8", "not UTF-8"),
         (b"k\0e\0y\0,\0v\0a\0l\0u\0e\0\r\0\n\0a\0,\0b\0", "UTF-16 with a byte order mark"),
+        (b"key,value\na\0,\0b\0", "line 2: the file is not UTF-8 text"),
+        (b"key,value\na,\"1\n\0\0\"", "zero byte"),
         (b"\0{\0}\0\n", "UTF-16 with a byte order mark"),
         (b"id,name\n1,Ada\n", "--key-column"),
         (b"key,value,ttl\na,1,5\n", "unknown column \"ttl\""),
