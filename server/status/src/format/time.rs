@@ -179,6 +179,8 @@ fn calendar_time(text: &str, now: Timestamp) -> Result<Option<Timestamp>, String
     let date = text.get(..10).and_then(|date| date.parse::<Date>().ok());
     let rest = match (days_ago, date) {
         (Some(_), _) => after_word,
+        // In 2026-11-23-14:45, a time of day would pass for the offset of a zone.
+        (None, Some(_)) if text.as_bytes().get(10) == Some(&b'-') => return Ok(None),
         (None, Some(_)) => text.get(10..).unwrap_or_default().trim_start_matches([' ', 'T', 't']),
         (None, None) => text,
     };
@@ -348,6 +350,7 @@ mod tests {
             ("03.04.2026 10:00", "expected a time"),
             ("11/23/26", "expected a time"),
             ("2026/11/22", "expected a time"),
+            ("2026-11-22-14:45", "expected a time"),
             ("yesterday 2:00 UTC+2", "not a time zone"),
             ("yesterday 2:00 +0200 CEST", "not a time zone"),
             ("2026-11-23 09:45 CST", "not a time zone"),
