@@ -271,7 +271,8 @@ impl Puller {
 
     /// How far the time of the other cluster is ahead. That decides when values expire, whatever the clocks of its machines say.
     fn clock_difference_ms(&self, message: &FollowResponse) -> Option<i64> {
-        i64::try_from((i128::from(message.time_us) - i128::from(self.store.time().0)) / 1000).ok()
+        let there = Some(message.time_us).filter(|us| *us > 0)?;
+        i64::try_from((i128::from(there) - i128::from(self.store.time().0)) / 1000).ok()
     }
 
     /// Returns the position after a message, without the effect of its page.
