@@ -214,7 +214,7 @@ async fn neither_the_marker_of_a_directory_nor_one_removed_key_is_chosen() {
 }
 
 #[tokio::test]
-async fn before_names_the_choice_of_the_previous_release_and_tells_clients_from_links() {
+async fn before_tells_clients_from_links() {
     let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
     let remove_two = |world: &mut World, first: u32, system: &dyn Fn(&mut Batch)| {
         world.write(|batch, _| {
