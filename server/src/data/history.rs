@@ -4,8 +4,7 @@ use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
-use mainstay_client::History;
-use mainstay_client::KeyChange;
+use mainstay_client::{History, KeyChange};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::time;
@@ -62,8 +61,15 @@ pub(crate) async fn run(global: &GlobalArgs, args: HistoryArgs) -> anyhow::Resul
     let since = args.since.unwrap_or(0);
     let client = connect::client(global)?;
     let groups_deletes = global.output == OutputFormat::Table && matches!(keys, KeySelection::Prefix(_));
-    let changes = History::range(start, end).since(UNIX_EPOCH + Duration::from_micros(since)).limit(args.limit);
-    let found = client.history_with(if groups_deletes { changes.group_deletes() } else { changes }).await?;
+    let mut changes = History::range(start, end).limit(args.limit);
+    // Any start leaves out the changes that are so old that their time is forgotten.
+    if since > 0 {
+        changes = changes.since(UNIX_EPOCH + Duration::from_micros(since));
+    }
+    if groups_deletes {
+        changes = changes.group_deletes();
+    }
+    let found = client.history_with(changes).await?;
     let mut out = output::stdout();
     // The newest change comes last, as in `mainstay watch`.
     for change in found.changes.iter().rev() {

@@ -196,6 +196,24 @@ fn a_prefix_is_an_argument_or_a_flag() {
 }
 
 #[test]
+fn a_history_without_a_start_has_the_changes_whose_time_is_forgotten() {
+    let scratch = Scratch::new();
+    let mut node = start(&scratch, &[]);
+    ok(&node, &["put", "old", "kept"]);
+    // A merge that rewrites the key's table forgets the times before the history.
+    for value in ["1", "2"] {
+        ok(&node, &["put", "newer", value]);
+        ok(&node, &["put", "other", value]);
+        ok(&node, &["cluster", "drop-history", "--yes"]);
+        node.restart_with_merged_tables(1 << 20);
+    }
+    for since in [&[][..], &["--since", "36500d"]] {
+        let listed = ok(&node, &[&["history", "old", "-o", "json"], since].concat());
+        assert!(listed.contains("kept") && !listed.contains("commit_time"), "{since:?}: {listed}");
+    }
+}
+
+#[test]
 fn backup_commands_use_the_repository_of_the_running_cluster() {
     let scratch = Scratch::new();
     let mut node = start(&scratch, &["--repository", &scratch.bucket()]);
