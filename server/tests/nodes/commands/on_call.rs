@@ -184,9 +184,14 @@ async fn top_names_a_client_that_scans_everything_on_any_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_of_all_protocols_are_counted_also_if_a_replica_forwards_them() {
     let scratch = Scratch::new();
-    let cluster = crate::etcd::cluster(&scratch, 3);
-    let primary = cluster.whole().await.node_id;
-    let (client, replica) = (cluster.client(), cluster.nodes.iter().find(|node| node.id != primary).unwrap());
+    // With a single voter, a busy machine cannot cause a failover. So the replica stays one, and forwards every request.
+    let mut cluster = crate::etcd::cluster(&scratch, 1);
+    let learner = cluster.newcomer(&scratch, 2, "learner");
+    enable(learner);
+    learner.start();
+    let primary = cluster.settled().await.node_id;
+    let client = cluster.client();
+    let replica = &cluster.nodes[1];
     let etcd = || KvClient::new(channel(replica)).max_decoding_message_size(usize::MAX);
     let large = vec![7; 8 << 20];
     let write = async |key: &'static str| match key {
@@ -256,8 +261,10 @@ async fn du_says_who_retains_the_log() {
     };
     let readers = [&format!("retained for node {lost}\n"), "retained for watches of etcd clients"];
     until("a long log", du, |text| has(text, &readers)).await;
-    let log = cluster.node(primary).data.join("log");
     let sizes = async || {
+        // `du` asks the primary, which can change on a busy machine.
+        let asked = cluster.primary().await.node_id;
+        let log = cluster.nodes.iter().find(|node| node.id == asked).unwrap().data.join("log");
         let files = std::fs::read_dir(&log).unwrap().filter_map(|file| file.ok()?.metadata().ok());
         (files.map(|file| file.len()).sum::<u64>(), json(&["du", "--endpoints", &endpoints], &[0])["log_bytes"].take())
     };
