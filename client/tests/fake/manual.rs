@@ -12,7 +12,8 @@ use crate::node::{Act, Fake};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_calls_for_transactions_and_locks_work() -> Result<()> {
     let node = Fake::start("primary", 1, Act::Serve);
-    let (client, ttl) = (Client::connect([&node.addr])?, Duration::from_secs(600));
+    let client = Client::connect([&node.addr])?;
+    let ttl = Duration::from_secs(600);
     let lease = client.lease(ttl).await?;
     let lock = client.try_lock("lock", ttl).await?.unwrap();
     assert!(lock.token() > 0 && lock.time_left() <= ttl);

@@ -79,7 +79,8 @@ impl Core {
         let sync_age = self.facts.sync_age;
         let (is_unfit, LocalFacts { is_full, has_remote_tables, .. }) = (self.is_unfit(), self.facts);
         self.probe_voters();
-        let (is_slow, reaches) = (self.is_slow(), self.reached_members());
+        let is_slow = self.is_slow();
+        let reaches = self.reached_members();
         self.send(
             addr,
             Some(from.disk),

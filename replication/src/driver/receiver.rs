@@ -119,7 +119,8 @@ impl TransferReceiver {
         let backlog = if self.driver.log_connects.load(Ordering::Relaxed) { 1 } else { SYNC_BACKLOG };
         let (to_sync, mut unsynced) = mpsc::channel(backlog);
         let writing = async move {
-            let (mut table, (mut chunk, mut end)) = (None, next_chunk(&mut parts).await);
+            let mut table = None;
+            let (mut chunk, mut end) = next_chunk(&mut parts).await;
             loop {
                 let (this, to_sync) = (Arc::clone(self), &to_sync);
                 let written = async move {

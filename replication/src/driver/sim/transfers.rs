@@ -126,7 +126,8 @@ fn a_resumed_transfer_needs_space_only_for_the_rest() {
         let (w, primary) = cluster(1, |_| ()).await;
         let learner = begin_transfer(&w).await;
         w.kill(learner);
-        let (arrived, fs) = (w.incoming_tables(learner), w.fs(learner));
+        let arrived = w.incoming_tables(learner);
+        let fs = w.fs(learner);
         let all = w.driver(primary).unwrap().store().unwrap().tree().stats().table_bytes();
         // One byte too few for a whole transfer.
         fs.set_capacity(fs.allocated() + all + w.machine(learner).settings.options.segment_bytes - 1);

@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn the_text_before_an_invalid_byte_is_read_and_none_after_it() {
-        let (mut reader, mut text) = (TextReader::new(&b"a\nb\xff\nc"[..]), Vec::new());
+        let mut reader = TextReader::new(&b"a\nb\xff\nc"[..]);
+        let mut text = Vec::new();
         assert!(reader.read_to_end(&mut text).is_err() && reader.read_to_end(&mut text).is_err());
         assert_eq!(text, b"a\nb");
     }

@@ -127,7 +127,8 @@ async fn a_link_that_was_down_for_longer_than_the_log_sends_only_differences() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
-    let (mut eu, us) = (with_repository("eu").await, Region::single("us").await);
+    let mut eu = with_repository("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     eu.client.write(Write::new().put("changed", "old").put("deleted", "old").increment("count", 1)).await.unwrap();
     let moment = eu.client.put("same", "old").await.unwrap().lsn;
