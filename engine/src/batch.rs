@@ -289,6 +289,25 @@ impl Batch {
         raw_ops(&self.ops)
     }
 
+    /// Returns a batch with only the operations that `keep` accepts.
+    ///
+    /// # Errors
+    /// That of `keep`.
+    pub fn filtered(&self, mut keep: impl FnMut(&Op<'_>) -> crate::Result<bool>) -> crate::Result<Self> {
+        let mut kept = Self::new();
+        for op in self.iter() {
+            if !keep(&op)? {
+                continue;
+            }
+            match op {
+                Op::Put { keyspace, key, envelope } => kept.put_with(keyspace, key, &Value::decode(envelope)?)?,
+                Op::Delete { keyspace, key } => kept.delete_in(keyspace, key)?,
+                Op::DeleteRange { keyspace, start, end } => kept.delete_range_in(keyspace, start, end)?,
+            };
+        }
+        Ok(kept)
+    }
+
     /// The encoded operations; decode them with [`raw_ops`].
     pub(crate) fn raw(&self) -> &[u8] {
         &self.ops

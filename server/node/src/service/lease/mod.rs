@@ -24,7 +24,7 @@ use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::service::RoleChecks;
 use stored::Grant;
-pub(super) use stored::{attach, put};
+pub(super) use stored::{attach, attachment, drop_replaced_entries, put};
 pub use stored::{detach, exists};
 pub(super) use timers::LeaseTimers;
 use timers::{LEASES_MAX, LeaseTimer, TimersGuard};

@@ -6,7 +6,8 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace, LimitError};
+use foldhash::{HashMap, HashMapExt};
+use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace, LimitError, Op};
 use mainstay_engine::codec::Cursor;
 use mainstay_engine::expiry::{add_index_entry, index_key, indexed_key};
 use mainstay_engine::limits::KEY_BYTES_MAX;
@@ -98,9 +99,42 @@ pub(in crate::service) fn put(write: &mut Write, key: &[u8], value: &[u8], id: u
     Ok(())
 }
 
-/// Gives a key that this batch puts to a lease, unless `id` is 0.
+/// Gives a key that this batch puts to a lease, unless `id` is 0. The value must name that lease.
 pub(in crate::service) fn attach(batch: &mut Batch, key: &[u8], id: u64) -> Result<(), LimitError> {
     if id == 0 { Ok(()) } else { add_index_entry(batch, KEYS, id, key) }
+}
+
+/// Returns the lease and the key that an operation adds to the index.
+pub(in crate::service) fn attachment(op: &Op<'_>) -> Result<Option<(u64, Vec<u8>)>, Error> {
+    let Op::Put { keyspace: Keyspace::SYSTEM, key: [KEYS, entry @ ..], envelope } = op else { return Ok(None) };
+    let Some((id, start)) = entry.split_first_chunk() else { return Ok(None) };
+    Ok(Some((u64::from_be_bytes(*id), [start, Value::decode(envelope)?.data].concat())))
+}
+
+/// Returns the lease that a value names, or 0.
+fn named_lease(envelope: &[u8]) -> Result<u64, Error> {
+    Ok(EtcdMetadata::read(Value::decode(envelope)?.metadata, Lsn::ZERO)?.lease)
+}
+
+/// Leaves each key of a batch with only the lease of its last put. The operations of a batch share their LSN, so the entry of an
+/// earlier put would look current.
+pub(in crate::service) fn drop_replaced_entries(batch: &mut Batch) -> Result<(), Error> {
+    let is_entry = |op: &Op<'_>| matches!(op, Op::Put { keyspace: Keyspace::SYSTEM, key: [KEYS, ..], .. });
+    if !batch.iter().any(|op| is_entry(&op)) {
+        return Ok(());
+    }
+    let mut last_leases = HashMap::new();
+    let mut has_repeated_key = false;
+    for op in batch.iter() {
+        if let Op::Put { keyspace: Keyspace::USER, key, envelope } = op {
+            has_repeated_key |= last_leases.insert(key, named_lease(envelope)?).is_some();
+        }
+    }
+    if has_repeated_key {
+        let is_current = |(id, key): (u64, Vec<u8>)| last_leases.get(&key[..]) == Some(&id);
+        *batch = batch.filtered(|op| Ok(attachment(op)?.is_none_or(is_current)))?;
+    }
+    Ok(())
 }
 
 /// Removes a key that this batch changes from the index of a lease, unless `id` is 0. The entry would have no effect, but it
@@ -119,16 +153,21 @@ pub fn detach(batch: &mut Batch, key: &[u8], id: u64) -> Result<(), LimitError> 
     Ok(())
 }
 
-/// Returns the key of an index entry, unless a later record has changed the key.
-fn attached_key(view: &View, entry: &Entry) -> Result<Option<Vec<u8>>, Error> {
+/// Returns the key of an entry in the index of the lease `id`, unless a later operation has changed the key.
+///
+/// The LSN decides, because the values of release 0.2.0 name no lease. But releases up to 0.8.0 kept the entries of all puts of a batch.
+fn attached_key(view: &View, id: u64, entry: &Entry) -> Result<Option<Vec<u8>>, Error> {
     let key = indexed_key(entry)?;
-    Ok((view.get_with(Keyspace::USER, &key, |lsn, _| lsn)? == Some(entry.lsn)).then_some(key))
+    let has_lease =
+        |lsn, envelope: &[u8]| Ok::<_, Error>(lsn == entry.lsn && [0, id].contains(&named_lease(envelope)?));
+    let is_attached = view.get_with(Keyspace::USER, &key, has_lease)?.transpose()?;
+    Ok((is_attached == Some(true)).then_some(key))
 }
 
 /// Iterates over the keys of a lease.
 pub(super) fn keys(view: &View, id: u64) -> impl Iterator<Item = Result<Vec<u8>, Error>> {
     let entries = view.scan_prefix(Keyspace::SYSTEM, &lease_key(KEYS, id), false);
-    entries.filter_map(|entry| entry.and_then(|entry| attached_key(view, &entry)).transpose())
+    entries.filter_map(move |entry| entry.and_then(|entry| attached_key(view, id, &entry)).transpose())
 }
 
 /// Ends a lease unless it was granted after `up_to`, or continues to delete its keys. Returns whether nothing is left to do.
@@ -151,7 +190,7 @@ pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result
             return Ok(false);
         }
         batch.delete_in(Keyspace::SYSTEM, &entry.key)?;
-        if let Some(key) = attached_key(view, &entry)? {
+        if let Some(key) = attached_key(view, id, &entry)? {
             batch.delete(&key)?;
         }
     }

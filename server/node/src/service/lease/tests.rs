@@ -9,19 +9,19 @@ use std::sync::Arc;
 
 use mainstay_engine::batch::{Keyspace, Op, ops};
 use mainstay_engine::clock::SimClock;
-use mainstay_engine::expiry::{Expiry, IndexSweep, put_value};
+use mainstay_engine::expiry::{Expiry, IndexSweep};
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::Identity;
-use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Env, Options};
 
 use super::*;
-use crate::service::Operation;
 use crate::service::system_keys::SystemKey;
 use crate::service::testing::TestService;
+use crate::service::{Ack, Operation, Write, deadline};
 
 const INDEXES: [u8; 2] = [SystemKey::Expiry as u8, SystemKey::LeaseKey as u8];
+const KEYS: u64 = 6;
 const LEASES: u64 = 2;
 /// Keys expire at multiples of this time, so that their entries are also written again.
 const TICK_US: u64 = 1_000_000;
@@ -70,30 +70,64 @@ impl Model {
         self.node.transact(WriteId::default(), self.epoch, decide).unwrap();
     }
 
-    /// Changes a key as a native client does, without reading it.
+    /// Writes a batch as a native client does, without reading. Its few keys often repeat.
     fn write(&mut self) {
-        let (key, mut keys, mut batch) = (self.rng.below(6) as u8, self.keys(), Batch::new());
-        let expiry = CommitTs((self.node.time().0 / TICK_US + 1 + self.rng.below(4)) * TICK_US);
-        keys.remove(&key);
-        match self.rng.below(9) {
-            0 => _ = batch.delete(&[key]).unwrap(),
-            1 => _ = batch.delete_range(&[key], &[key + 1]).unwrap(),
-            2 => {
-                batch.put(&[key], b"").unwrap();
-                keys.insert(key, Lifetime::Forever);
-            }
-            3..6 => {
-                put_value(&mut batch, &[key], &Value { expiry: Some(expiry), ..Value::plain(b"") }).unwrap();
-                keys.insert(key, Lifetime::Until(expiry));
-            }
-            _ => {
-                let id = 1 + self.rng.below(LEASES);
-                self.transact(|view, batch| stored::grant(view, batch, id, Grant { ttl: TTL_MIN, owner: None }));
-                attach(batch.put(&[key], b"").unwrap(), &[key], id).unwrap();
-                keys.insert(key, Lifetime::Lease(id));
-            }
+        let first = self.rng.below(KEYS - 1);
+        let keys = Vec::from_iter((0..=self.rng.below(4)).map(|_| (first + self.rng.below(2)) as u8));
+        self.write_keys(&keys);
+    }
+
+    fn write_keys(&mut self, written: &[u8]) {
+        let mut keys = self.keys();
+        let mut write = Write::new(Vec::new(), Ack::Committed, deadline(None), WriteId::default());
+        for key in written {
+            match self.add_operation(&mut write, *key) {
+                Some(lifetime) => keys.insert(*key, lifetime),
+                None => keys.remove(key),
+            };
         }
+        // Release 0.8.0 kept all entries. Only a value that names its lease shows which of them counts.
+        let names_leases = written.iter().all(|key| matches!(keys.get(key), None | Some(Lifetime::Lease(_))));
+        if !names_leases || self.rng.below(2) == 0 {
+            drop_replaced_entries(&mut write.batch).unwrap();
+        }
+        self.states.insert(self.node.append(self.epoch, &write.batch, &[]).unwrap().lsn, keys);
+    }
+
+    /// Returns the lifetime of the key after the operation, or `None` if it deletes the key.
+    fn add_operation(&self, write: &mut Write, key: u8) -> Option<Lifetime> {
+        let now = self.node.time();
+        let expiry = CommitTs((now.0 / TICK_US + 1 + self.rng.below(4)) * TICK_US);
+        let ttl = Duration::from_micros(expiry.0 - now.0);
+        let (operation, lifetime) = match self.rng.below(9) {
+            0 => (Operation::Delete(&[key]), None),
+            1 => (Operation::DeleteRange(&[key], &[key + 1]), None),
+            2 => (Operation::Put(&[key], b"", None), Some(Lifetime::Forever)),
+            3..6 => (Operation::Put(&[key], b"", Some(ttl)), Some(Lifetime::Until(expiry))),
+            _ => {
+                let id = self.some_lease();
+                (Operation::PutLeased(&[key], b"", id), Some(Lifetime::Lease(id)))
+            }
+        };
+        write.add(operation, now).unwrap();
+        lifetime
+    }
+
+    /// Puts a key with a lease as release 0.2.0 did: only the index names the lease.
+    fn write_unnamed_lease(&mut self) {
+        let key = self.rng.below(KEYS) as u8;
+        let id = self.some_lease();
+        let mut batch = Batch::new();
+        attach(batch.put(&[key], b"").unwrap(), &[key], id).unwrap();
+        let mut keys = self.keys();
+        keys.insert(key, Lifetime::Lease(id));
         self.states.insert(self.node.append(self.epoch, &batch, &[]).unwrap().lsn, keys);
+    }
+
+    fn some_lease(&self) -> u64 {
+        let id = 1 + self.rng.below(LEASES);
+        self.transact(|view, batch| stored::grant(view, batch, id, Grant { ttl: TTL_MIN, owner: None }));
+        id
     }
 
     /// Lets the node write records of its own, which must delete exactly the keys whose lifetime `has_ended`.
@@ -164,6 +198,7 @@ impl Model {
             4..7 => self.clock.advance(Duration::from_micros(self.rng.below(TICK_US))),
             7..12 => self.commit(self.some_uncommitted_lsn()),
             12..24 => _ = self.sweep(self.rng.below(2) as usize),
+            24..26 => self.write_unnamed_lease(),
             _ => self.write(),
         }
     }
@@ -176,7 +211,8 @@ fn no_key_outlives_its_time_or_its_lease_beside_sweeps_and_failovers() {
         let mut model = Model::new(seed);
         (0..500).for_each(|_| model.step());
 
-        // A whole pass leaves one entry for each key that needs one.
+        // A whole pass leaves one entry for each key that needs one, unless a batch has given the key several.
+        (0..KEYS as u8).for_each(|key| model.write_keys(&[key]));
         model.expire();
         model.commit(Lsn::MAX);
         model.sweeps = new_sweeps();
@@ -206,4 +242,25 @@ async fn a_lease_that_needs_several_records_ends_without_a_pause() {
     node.service.with_timer(epoch, id, |_, timer| timer.ends = None).unwrap();
     node.service.end_due(store, epoch).await.unwrap();
     assert_eq!(store.view().scan_prefix(Keyspace::USER, b"leased/", false).count(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_kind_of_operation_takes_a_key_from_the_lease_of_an_earlier_put_in_its_write() {
+    let node = TestService::start().await;
+    let ending = node.service.ensure_lease(0, NATIVE_TTL_MAX, None).await.unwrap().id;
+    let other = node.service.ensure_lease(0, NATIVE_TTL_MAX, None).await.unwrap().id;
+    let later = [
+        Operation::Put(b"a", b"", None),
+        Operation::Put(b"b", b"", Some(NATIVE_TTL_MAX)),
+        Operation::PutLeased(b"c", b"", other),
+        Operation::Increment(b"d", 1),
+        Operation::Rewrite { key: b"e", value: b"", ttl: None, lease: 0, fields: b"" },
+    ];
+    let keys = ["a", "b", "c", "d", "e", "leased"];
+    let earlier = keys.map(|key| Operation::PutLeased(key.as_bytes(), b"1", ending));
+    node.write(earlier.into_iter().chain(later)).await.unwrap().unwrap();
+    assert_eq!(node.service.lease_state(ending, true).await.unwrap().result.unwrap().keys, [b"leased"]);
+    node.service.revoke_lease(ending, None::<fn(&[u8]) -> bool>).await.unwrap();
+    let (found, ..) = node.service.get(&keys, ReadOptions::default()).await.unwrap();
+    assert_eq!(Vec::from_iter(found.into_iter().map(|entry| entry.key)), keys[..5]);
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use mainstay_engine::batch::{Batch, Keyspace, Op};
-use mainstay_engine::expiry::{INDEX_PREFIX, put_value};
+use mainstay_engine::expiry::put_value;
 use mainstay_engine::store::Newest;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
@@ -13,7 +13,7 @@ use mainstay_engine::{CommitTs, Error, Lsn, Result};
 
 use super::StampClock;
 use super::encoding::{self, Item, ItemReader, LEASED_FIELD, put_tombstone, stamp_field, stamp_of};
-use crate::service::system_keys::SystemKey;
+use crate::service::lease;
 
 /// Maximum number of keys that the range deletes of one write remove. Each needs a tombstone, and other writes wait meanwhile.
 pub(super) const RANGE_KEYS_MAX: usize = 10_000;
@@ -87,16 +87,7 @@ pub(super) fn stamped(batch: &Batch, clock: StampClock, now: CommitTs, view: Opt
 }
 
 fn leased_keys(batch: &Batch) -> Result<BTreeSet<Vec<u8>>> {
-    let mut keys = BTreeSet::new();
-    for op in batch.iter() {
-        if let Op::Put { keyspace: Keyspace::SYSTEM, key, envelope } = op
-            && key.first() == Some(&(SystemKey::LeaseKey as u8))
-        {
-            let start = key.get(INDEX_PREFIX..).unwrap_or_default();
-            keys.insert([start, Value::decode(envelope)?.data].concat());
-        }
-    }
-    Ok(keys)
+    batch.iter().filter_map(|op| lease::attachment(&op).transpose()).map(|attached| Ok(attached?.1)).collect()
 }
 
 /// Adds an increment to this cluster's part of a number. The caller has checked that the key has a number or no value. Returns

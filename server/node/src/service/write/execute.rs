@@ -167,7 +167,7 @@ fn condition_failed(current: CurrentValue, why: &str) -> Failure {
 /// Adds the rewrites of a write. Returns the numbers of those whose lease has ended.
 fn rewrite(newest: &Newest, write: &Write, absent_at: Option<Lsn>, batch: &mut Batch) -> Result<Vec<u32>, Error> {
     let mut skipped = Vec::new();
-    // Only the last rewrite of a key counts. An earlier one would leave the key in the index of its lease.
+    // Only the last rewrite of a key counts, so the key gets one new version.
     let mut seen = HashSet::with_capacity(write.rewrites.len());
     let mut is_last: Vec<bool> = write.rewrites.iter().rev().map(|r| seen.insert(write.rewritten(&r.key))).collect();
     is_last.reverse();

@@ -151,7 +151,9 @@ impl Service {
     ) -> Result<Transacted<Result<T, E>>, Failure> {
         let done = store.transact(id, epoch, |newest| {
             let mut batch = Batch::new();
-            match decide(newest, &mut batch) {
+            let decided = decide(newest, &mut batch);
+            lease::drop_replaced_entries(&mut batch)?;
+            match decided {
                 Ok(result) if batch.is_empty() => Ok((None, Ok(result))),
                 Ok(result) => match self.stamps.stamp(store, epoch, newest, batch) {
                     Ok(batch) => Ok((Some(batch), Ok(result))),
