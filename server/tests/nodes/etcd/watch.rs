@@ -250,6 +250,13 @@ async fn progress_separates_the_events_of_all_watches_of_a_stream() {
     // Until the stream and each of its three watches have reported the last revision.
     while complete.len() < 4 {
         let WatchResponse { header, watch_id, created, events, .. } = watches.next().await;
+        if let Some(last) = events.last() {
+            assert_eq!(
+                header.unwrap().revision,
+                last.kv.as_ref().unwrap().mod_revision,
+                "clients resume after the header"
+            );
+        }
         if created || !events.is_empty() {
             seen.entry(watch_id).or_default().extend(events.into_iter().map(|event| event.kv.unwrap().mod_revision));
             continue;

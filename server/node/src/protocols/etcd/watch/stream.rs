@@ -241,7 +241,8 @@ impl WatchStream {
             watch.check(&self.caller)?;
             watch.is_quiet = false;
             let response = WatchResponse {
-                header: self.etcd.header(service.applied().max(part.last)),
+                // Some clients resume after this revision, and others take one that repeats for a restore.
+                header: self.etcd.header(part.last),
                 watch_id: id,
                 fragment: part.is_fragment,
                 events: part.events,
