@@ -130,7 +130,8 @@ async fn respond(
     let (limit, span) = (grpc_timeout(request.headers()), trace::span(&request));
     let response = span.in_scope(|| router.call(request)).instrument(span);
     let Some(limit) = limit else { return response.await };
-    timeout(limit, response).await.unwrap_or_else(|_| Ok(tonic::Status::cancelled("Timeout expired").into_http()))
+    let late = |_| Ok(tonic::Status::deadline_exceeded("the deadline of the call has passed").into_http());
+    timeout(limit, response).await.unwrap_or_else(late)
 }
 
 /// Returns how long a gRPC client waits for its response.

@@ -9,7 +9,8 @@ use mainstay_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use mainstay_proto::etcd::{LeaseGrantRequest, LeaseRevokeRequest};
 use tonic::transport::Channel;
 
-use super::{RealEtcd, bytes, channel, cluster, prefix};
+use super::{RealEtcd, bytes, channel, cluster, prefix, url};
+use crate::support::web::exchange;
 use crate::support::{PATIENCE, Scratch, until};
 
 async fn until_queued(channel: &Channel, queue: &str, clients: i64) {
@@ -91,4 +92,20 @@ async fn clients_of_a_real_etcd_take_the_same_turns() {
     let scratch = Scratch::new();
     let etcd = RealEtcd::start(&scratch);
     take_turns(Channel::from_shared(etcd.url.clone()).unwrap().connect_lazy()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_that_outlasts_its_deadline_ends_with_deadline_exceeded() {
+    let scratch = Scratch::new();
+    let cluster = cluster(&scratch, 1);
+    let channel = channel(&cluster.nodes[0]);
+    for id in [1, 2] {
+        LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id, ttl: 3600 }).await.unwrap();
+    }
+    LockClient::new(channel).lock(LockRequest { name: bytes("l"), lease: 1 }).await.unwrap();
+    // A channel of tonic has its own timer for this header. The gateway does not, so only the node can end the call.
+    let address = url(&cluster.nodes[0]).replace("http://", "");
+    let body = r#"{"name": "bA==", "lease": 2}"#;
+    let (_, headers, _) = exchange(&address, "POST", "/v3/lock/lock", &["grpc-timeout: 100m"], body.as_bytes());
+    assert!(headers.contains("grpc-status: 4\n"), "{headers}");
 }
