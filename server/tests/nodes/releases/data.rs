@@ -6,7 +6,11 @@
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 
-use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed};
+use mainstay_proto::etcd::LeaseLeasesRequest;
+use mainstay_proto::etcd::lease_client::LeaseClient;
+
+use crate::etcd::{channel, enable};
+use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed, until};
 
 /// Unpacks a sample.
 pub(super) fn extract(scratch: &Scratch, name: &str) {
@@ -126,4 +130,21 @@ async fn data_directories_of_0d536d29_open_with_all_records() {
 #[test]
 fn a_repository_of_0d536d29_is_restored_to_its_last_record() {
     check_repository("0d536d29");
+}
+
+/// The values of that release name no lease. Only the index does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_of_3da5262_is_deleted_with_its_lease() {
+    let scratch = Scratch::new();
+    unpack(&scratch, "3da5262");
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--moved"]);
+    cluster.nodes.iter_mut().for_each(enable);
+    cluster.start();
+    let client = cluster.client();
+    assert!(client.get("leased").await.unwrap().is_some());
+    let list = || async { LeaseClient::new(channel(&cluster.nodes[0])).lease_leases(LeaseLeasesRequest {}).await };
+    for lease in until("the leases", list, Result::is_ok).await.unwrap().into_inner().leases {
+        client.revoke_id(lease.id.cast_unsigned()).await.unwrap();
+    }
+    assert_eq!(client.get("leased").await.unwrap(), None);
 }
