@@ -10,12 +10,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
 from ._call import CALL_TIME_MIN, Caller
-from ._errors import ConditionFailed, NeverRetry, NotExecuted
+from ._conflicts import Conflicts, changed
+from ._errors import ConditionFailed, NeverRetry
 from ._lease import BaseLease
 from ._overlay import Cursor, Overlay
 from ._read import Entry, get_request, to_entry
 from ._values import Bytes, Seconds
-from ._view import TIMED_OUT, View
+from ._view import View
 from ._write import Ack, Condition, Sessions, Write, Written, check_ack, execute
 from .generated.mainstay.v1 import kv_pb2 as kv
 
@@ -81,13 +82,12 @@ class Runs:
     def __init__(self, caller: Caller, sessions: Sessions, ack: Ack, deadline: float) -> None:
         check_ack(ack)
         self._caller, self._sessions, self._ack, self._deadline = caller, sessions, ack, deadline
-        self._count = 0
+        self._conflicts = Conflicts()
 
     @contextmanager
     def running(self) -> Iterator[Run]:
         """Yields the next run. If that loses its view, no exception of the function counts."""
-        view = View(self._caller, self._sessions, self._deadline, conflicts=self._count)
-        self._count += 1
+        view = View(self._caller, self._sessions, self._deadline, conflicts=self._conflicts)
         try:
             yield Run(view)
         except Exception:
@@ -101,33 +101,37 @@ class Runs:
         conflict = run.view.lost or await self._commit(run)
         if conflict is None:
             return True
+        self._conflicts.add(str(conflict))
         now = time.monotonic()
         took = now - run.began
         spare = self._deadline - now - CALL_TIME_MIN - min(2 * took, _RESERVE_MAX)
         if spare < 0:
-            raise NotExecuted(f"{TIMED_OUT.format(self._count)}; the last one: {conflict}", "TIMEOUT")
-        pause = min(max(took, _RUN_TIME_MIN), _RUN_TIME_MAX) * min(4**self._count, _PAUSE_RUNS_MAX)
+            raise self._conflicts.timed_out()
+        pause = min(max(took, _RUN_TIME_MIN), _RUN_TIME_MAX) * min(4**self._conflicts.count, _PAUSE_RUNS_MAX)
         # Not from `random` itself: programs seed it, and their workers would then conflict again and again.
         await self._caller.shell.sleep(random.SystemRandom().uniform(0, min(pause, spare / 4)))
         return False
 
-    async def _commit(self, run: Run) -> NeverRetry | None:
-        """Returns the error if nothing was written, and another run can succeed."""
+    async def _commit(self, run: Run) -> str | None:
+        """Returns the cause of the conflict if nothing was written, and another run can succeed."""
         write, reads = run.to_write()
         if not write._request.operations:
             return None
         run.view.check_time()
         timeline = position.timeline if (position := run.view.position) else None
         try:
-            run.written = await execute(self._caller, self._sessions, write, self._ack, self._deadline, timeline)
+            with self._conflicts.explaining():
+                run.written = await execute(self._caller, self._sessions, write, self._ack, self._deadline, timeline)
         except ConditionFailed as error:
-            if error.current is None or error.current.condition < reads:
-                return error
+            if error.current is None:
+                return str(error)
+            if error.current.condition < reads:
+                return changed(write._request.conditions[error.current.condition])
             error.current = dataclasses.replace(error.current, condition=error.current.condition - reads)
             raise
         except NeverRetry as error:
             if error.code == "CLUSTER_CHANGED":
-                return error
+                return str(error)
             raise
         return None
 

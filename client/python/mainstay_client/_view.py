@@ -6,13 +6,12 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 
 from ._call import CALL_TIME_MIN, Attempt, Caller
-from ._errors import NeverRetry, NotExecuted
+from ._conflicts import Conflicts
+from ._errors import NeverRetry
 from ._node import GET
 from ._read import open_scan
 from ._write import Sessions
 from .generated.mainstay.v1 import kv_pb2 as kv
-
-TIMED_OUT = "the transaction has timed out, and has written nothing; {} of its runs had a conflict"
 
 # Size from which a page takes no further entries.
 _PAGE_BYTES = 1 << 20
@@ -36,7 +35,7 @@ class Page:
 class View:
     """The data that one run of a function reads."""
 
-    def __init__(self, caller: Caller, sessions: Sessions, deadline: float, *, conflicts: int) -> None:
+    def __init__(self, caller: Caller, sessions: Sessions, deadline: float, *, conflicts: Conflicts) -> None:
         self.caller = caller
         self.lost: NeverRetry | None = None
         """Why it can no longer be read."""
@@ -58,7 +57,7 @@ class View:
     def check_time(self) -> None:
         """A request that times out would make the outcome of a commit unknown."""
         if self._deadline - time.monotonic() < CALL_TIME_MIN:
-            raise NotExecuted(TIMED_OUT.format(self._conflicts), "TIMEOUT")
+            raise self._conflicts.timed_out()
 
     async def get(self, request: kv.GetRequest) -> Page:
         async def get(attempt: Attempt) -> Page:
@@ -101,8 +100,9 @@ class View:
                 request.at_lsn = known.lsn if known else 0
                 # After a conflict, wait for the writes that are being committed. Otherwise, a client that writes
                 # without a pause always wins.
-                request.settled = is_unsettled or (self._conflicts > 0 and not known)
-                page, position = await self.caller.at_primary(self._deadline, read)
+                request.settled = is_unsettled or (self._conflicts.count > 0 and not known)
+                with self._conflicts.explaining():
+                    page, position = await self.caller.at_primary(self._deadline, read)
         except NeverRetry as error:
             if error.code in ("HISTORY_GONE", "CLUSTER_CHANGED"):
                 self.lost = error

@@ -213,6 +213,23 @@ def test_a_function_that_is_too_slow_writes_nothing(db: Client) -> None:
     assert not db.get("a")
 
 
+@pytest.mark.parametrize(("scans", "named"), [(False, "the key 'größe'"), (True, "the range from 'g' to 'h'")])
+def test_a_timeout_names_what_has_conflicted(db: Client, scans: bool, named: str) -> None:
+    def disturbed(tx: Transaction) -> None:
+        tx.get("quiet")
+        _ = list(tx.scan("g")) if scans else tx.get("größe")
+        db.increment("größe")
+        tx.put("result", "")
+
+    def error_after_conflicts() -> str | None:
+        with pytest.raises((NotExecuted, Indeterminate)) as failed:
+            db.transaction(disturbed, timeout=0.5)
+        # On a busy machine, the time can be over before the first conflict.
+        return str(failed.value) if "had a conflict" in str(failed.value) else None
+
+    assert until(error_after_conflicts).endswith(f"the last one: {named} has changed")
+
+
 def test_a_function_runs_again_if_its_history_is_gone(connect: Connect, new_cluster: NewCluster) -> None:
     cluster = new_cluster(1).start()
 

@@ -10,6 +10,7 @@ use mainstay_proto::v1::operation::Op;
 use prost::bytes::Bytes;
 use tokio::time::Instant;
 
+use super::conflict::Conflicts;
 use super::view::ReadView;
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -29,8 +30,8 @@ pub struct Transaction {
     pub(super) client: Client,
     /// When the transaction times out.
     pub(super) end: Instant,
-    /// Number of earlier attempts, each of which ended in a conflict.
-    pub(super) conflicts: u32,
+    /// How the earlier attempts have ended.
+    pub(super) conflicts: Conflicts,
     attempt: Arc<Mutex<TransactionAttempt>>,
 }
 
@@ -119,7 +120,7 @@ impl TransactionAttempt {
 }
 
 impl Transaction {
-    pub(super) fn new(client: Client, end: Instant, conflicts: u32) -> Self {
+    pub(super) fn new(client: Client, end: Instant, conflicts: Conflicts) -> Self {
         Self { client, end, conflicts, attempt: Arc::default() }
     }
 

@@ -3,6 +3,7 @@
 //! This file runs the function and commits. `handle` has what the function calls, `view` its reads, and `scan` its scans.
 //! The function must never run again if its commit may have been executed.
 
+mod conflict;
 mod handle;
 mod scan;
 mod view;
@@ -17,6 +18,7 @@ use crate::fallback::CLUSTER_CHANGED;
 use crate::nodes::CALL_TIME_MIN;
 use crate::retry::random_part;
 use crate::write::Written;
+use conflict::Conflicts;
 pub use handle::Transaction;
 use handle::TransactionAttempt;
 pub(crate) use view::ClusterTimeline;
@@ -33,8 +35,8 @@ const RESERVE_MAX: Duration = Duration::from_secs(1);
 /// How an attempt of a transaction has ended, unless it has failed.
 enum AttemptEnd<T> {
     Done(T, Option<Written>),
-    /// Nothing was written, and another attempt can succeed.
-    Conflict(Error),
+    /// Nothing was written, and another attempt can succeed. The text says what has changed.
+    Conflict(String),
 }
 
 impl Client {
@@ -61,7 +63,7 @@ impl Client {
     ///
     /// # Errors
     /// Those of the function, and of [`Client::write`]. `TIMEOUT` with the class [`ErrorClass::NotExecuted`] if each run had a
-    /// conflict. Only after [`ErrorClass::Indeterminate`] may the writes of the last run have been committed.
+    /// conflict; its message names the key or the range of the last one. Only after [`ErrorClass::Indeterminate`] may the writes of the last run have been committed.
     // Not `AsyncFnMut`: the compiler cannot prove that its future is `Send` if the function borrows anything.
     pub async fn transaction<T, E, F>(&self, function: impl FnMut(Transaction) -> F) -> std::result::Result<T, E>
     where
@@ -85,22 +87,23 @@ impl Client {
         F: Future<Output = std::result::Result<T, E>>,
     {
         let end = self.end();
-        let mut runs = 0;
+        let mut conflicts = Conflicts::default();
         loop {
             let began = Instant::now();
-            let tx = Transaction::new(self.clone(), end, runs);
+            let tx = Transaction::new(self.clone(), end, conflicts.clone());
             let result = function(tx.clone()).await;
             let conflict = match tx.finish() {
                 // The function may have wrapped this error, or ignored it.
-                Err(lost_view) => lost_view,
+                Err(lost_view) => lost_view.to_string(),
                 Ok(run) => match tx.commit(result?, run).await? {
                     AttemptEnd::Done(value, written) => return Ok((value, written)),
                     AttemptEnd::Conflict(conflict) => conflict,
                 },
             };
-            runs += 1;
-            let Some(pause) = pause_after(runs, began.elapsed(), end.saturating_duration_since(Instant::now())) else {
-                return Err(timed_out(runs).with_note(&format!("the last one: {conflict}")).into());
+            conflicts.add(&conflict);
+            let left = end.saturating_duration_since(Instant::now());
+            let Some(pause) = pause_after(conflicts.count, began.elapsed(), left) else {
+                return Err(conflicts.timed_out().into());
             };
             self.counters().retries.add();
             tokio::time::sleep(pause.mul_f64(random_part())).await;
@@ -111,22 +114,26 @@ impl Client {
 impl Transaction {
     /// Fails if it is too late to send a request. Its timeout would count against the node, and make the outcome of a commit unknown.
     fn check_time(&self) -> Result<()> {
-        if Instant::now() + CALL_TIME_MIN < self.end { Ok(()) } else { Err(timed_out(self.conflicts)) }
+        if Instant::now() + CALL_TIME_MIN < self.end { Ok(()) } else { Err(self.conflicts.timed_out()) }
     }
 
     async fn commit<T>(&self, value: T, run: TransactionAttempt) -> Result<AttemptEnd<T>> {
         let Some((write, reads)) = run.into_write() else { return Ok(AttemptEnd::Done(value, None)) };
         self.check_time()?;
+        let read_conditions = write.request.conditions[..reads].to_vec();
         let error = match self.client.write_until(write, self.end).await {
             Ok((written, _)) => return Ok(AttemptEnd::Done(value, Some(written))),
-            Err(error) if error.class() != ErrorClass::NeverRetry => return Err(error),
+            Err(error) if error.class() != ErrorClass::NeverRetry => return Err(self.conflicts.explain(error)),
             Err(error) => error,
         };
         match error.code() {
             "CONDITION_FAILED" if error.current().is_some_and(|current| current.condition >= reads) => {
                 Err(error.without_first_conditions(reads))
             }
-            "CONDITION_FAILED" | CLUSTER_CHANGED => Ok(AttemptEnd::Conflict(error)),
+            "CONDITION_FAILED" | CLUSTER_CHANGED => {
+                let read = error.current().and_then(|current| read_conditions.get(current.condition));
+                Ok(AttemptEnd::Conflict(read.map_or_else(|| error.to_string(), conflict::changed)))
+            }
             _ => Err(error),
         }
     }
@@ -137,12 +144,6 @@ fn pause_after(runs: u32, took: Duration, left: Duration) -> Option<Duration> {
     let spare = left.checked_sub(CALL_TIME_MIN + (took * 2).min(RESERVE_MAX))?;
     let multiple = 4_u32.saturating_pow(runs).min(PAUSE_ATTEMPTS_MAX);
     Some((took.clamp(ATTEMPT_TIME.0, ATTEMPT_TIME.1) * multiple).min(spare / 4))
-}
-
-fn timed_out(conflicts: u32) -> Error {
-    let text =
-        format!("the transaction has timed out, and has written nothing; {conflicts} of its runs had a conflict");
-    Error::new(ErrorClass::NotExecuted, "TIMEOUT", text)
 }
 
 #[cfg(test)]

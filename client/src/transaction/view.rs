@@ -92,7 +92,7 @@ impl Transaction {
                 None => at(&self.client, ActivePeriod::default()).await,
                 Some(fallback) => Box::pin(fallback.repeat(self.end, at)).await,
             };
-            let (mut page, view) = read.inspect_err(|error| {
+            let (mut page, view) = read.map_err(|error| self.conflicts.explain(error)).inspect_err(|error| {
                 if matches!(error.code(), "HISTORY_GONE" | CLUSTER_CHANGED) {
                     self.attempt().view_error = Some(error.clone());
                 }
@@ -128,7 +128,7 @@ impl Transaction {
     {
         let unsettled = client.outcomes().unsettled().filter(|_| known.is_none());
         // After a conflict, wait for the writes that are being committed. Otherwise, a client that writes without a pause always wins.
-        let settled = known.is_none() && (self.conflicts > 0 || unsettled.is_some());
+        let settled = known.is_none() && (self.conflicts.count > 0 || unsettled.is_some());
         let at = ReadAt { at_lsn: known.map_or(0, |view| view.lsn), settled };
         let attempt = |a: Attempt| async move {
             ClusterTimeline::check(known.map(|view| view.timeline), period, &a)?;

@@ -118,6 +118,21 @@ async fn a_transaction_writes_nothing_if_it_only_reads_fails_or_times_out() {
     let e = until("a known outcome", async || hasty.transaction(disturbed).await.unwrap_err(), is_known).await;
     assert_eq!((e.class(), e.code()), (ErrorClass::NotExecuted, "TIMEOUT"), "{e}");
     assert_eq!(client.get("result").await.unwrap(), None);
+
+    let scanning = async |tx: Transaction| {
+        tx.scan(Scan::prefix("k")).try_collect::<Vec<_>>().await?;
+        client.increment("k", 1).await?;
+        tx.put("other result", "");
+        Ok::<_, Error>(())
+    };
+    // On a busy machine, the time can be over before the first conflict.
+    let had_conflict = |e: &String| e.contains("had a conflict");
+    let by_key =
+        until("a conflict", async || hasty.transaction(disturbed).await.unwrap_err().to_string(), had_conflict).await;
+    let by_range =
+        until("a conflict", async || hasty.transaction(scanning).await.unwrap_err().to_string(), had_conflict).await;
+    assert!(by_key.ends_with(r#"the key "k" has changed"#), "{by_key}");
+    assert!(by_range.ends_with(r#"the range from "k" to "l" has changed"#), "{by_range}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
