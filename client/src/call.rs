@@ -70,7 +70,9 @@ impl Attempts<'_> {
                 () = async { Box::pin(route.superseded(primary.rank)).await } => continue,
             };
             self.queue.leave();
-            return Ok((primary, permit.map_err(|e| self.last(e))?));
+            let permit = permit.map_err(|e| self.last(e))?;
+            route.refresh_members(&primary.addr, permit.at);
+            return Ok((primary, permit));
         }
     }
 

@@ -58,8 +58,8 @@ impl std::fmt::Debug for Builder {
 }
 
 impl Builder {
-    /// Sets the client addresses of the cluster's nodes, as `HOST:PORT`. Name all nodes, so that the client still works
-    /// if some of them are down.
+    /// Sets the client addresses of the cluster's nodes, as `HOST:PORT`. One of them must answer the first call. The client
+    /// then learns the other members, and tries them after these addresses.
     #[must_use]
     pub fn endpoints<S: Into<String>>(mut self, endpoints: impl IntoIterator<Item = S>) -> Self {
         self.endpoints = endpoints.into_iter().map(Into::into).collect();

@@ -124,7 +124,7 @@ impl KnownCluster {
         let node = answer.get(HEADER).and_then(ClusterIdentity::parse)?;
         self.known()
             .as_ref()
-            .filter(|ours| ours.timeline == node.timeline)
+            .filter(|ours| ours.id == node.id && ours.timeline == node.timeline)
             .map(|ours| PrimaryRank::from(ours.start) << 64)
     }
 

@@ -16,10 +16,10 @@
 //!
 //! # Failover
 //!
-//! Pass the addresses of all nodes, so that the client finds the primary even if some of them are down. If the primary
-//! fails, the client waits for a new one and sends the call there. Your code only sees a slow call, unless the timeout
-//! expires ([`Builder::timeout`], 30 seconds by default). A [watch](Client::watch_with) continues at the new primary after
-//! the last change that you received.
+//! Pass the addresses of all nodes, so that the program can start while some of them are down. The client learns the
+//! other members from the primary. If the primary fails, the client waits for a new one and sends the call there. Your
+//! code only sees a slow call, unless the timeout expires ([`Builder::timeout`], 30 seconds by default). A
+//! [watch](Client::watch_with) continues at the new primary after the last change that you received.
 //!
 //! If the cluster is linked to one in another region, the client can continue there: see [`Builder::fallback`].
 //!

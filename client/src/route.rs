@@ -6,6 +6,8 @@
 //! If that primary stays out of reach, the client asks the other nodes to forward the question. One that gets an answer becomes
 //! the *relay*: it forwards the calls until the primary answers itself.
 
+mod members;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -25,6 +27,7 @@ use crate::retry::random_part;
 use crate::task::BackgroundTask;
 use crate::tls::Tls;
 use crate::token::{AuthToken, CallerInterceptor, Connection};
+use members::Members;
 
 /// Time without an answer after which a call checks whether another node has become the primary.
 pub(crate) const SILENCE: Duration = Duration::from_millis(100);
@@ -67,9 +70,29 @@ struct KnownNode {
     asking: Option<BackgroundTask>,
     /// Set if the last connection was rejected.
     rejected: Option<Error>,
+    /// Whether the node is only one of the [`Members`]: no endpoint, and no primary that an endpoint has named.
+    is_learned: bool,
 }
 
 impl KnownNode {
+    const fn new(pipeline: Arc<Pipeline>, certificates: u64) -> Self {
+        Self {
+            pipeline,
+            certificates,
+            answers: false,
+            leads: None,
+            failures: 0,
+            asking: None,
+            rejected: None,
+            is_learned: false,
+        }
+    }
+
+    /// Whether the node decides when a call fails, and with which error. The address of a member may be useless to this client.
+    const fn counts(&self) -> bool {
+        !self.is_learned || (self.answers && self.rejected.is_none())
+    }
+
     /// Whether the node had other data than that of this client when it was last asked.
     fn is_foreign(&self) -> bool {
         self.rejected.as_ref().is_some_and(|e| e.code() == WRONG_CLUSTER)
@@ -81,6 +104,7 @@ impl KnownNode {
 pub(crate) struct Router {
     primary: watch::Sender<KnownPrimary>,
     nodes: Mutex<BTreeMap<String, KnownNode>>,
+    members: Members,
     tls: Option<Tls>,
     caller: CallerInterceptor,
     /// Every call that waits for a primary holds a clone. The client asks the nodes as long as there are clones.
@@ -104,6 +128,7 @@ impl Router {
         let route = Self {
             primary,
             nodes,
+            members: Members::new(),
             tls,
             caller,
             waiting: Arc::default(),
@@ -130,10 +155,14 @@ impl Router {
         self.named.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn certificates(&self) -> u64 {
+        self.tls.as_ref().map_or(0, Tls::version)
+    }
+
     /// Returns the connection to a node. Creates it if there is none, if its runtime has ended, or if the certificates
     /// were renewed.
     pub(crate) fn pipeline(&self, endpoint: &str) -> Result<Arc<Pipeline>> {
-        let certificates = self.tls.as_ref().map_or(0, Tls::version);
+        let certificates = self.certificates();
         let mut nodes = self.nodes();
         let node = nodes.get(endpoint).or_else(|| nodes.get(&plain(endpoint)));
         if let Some(node) = node.filter(|n| n.pipeline.is_usable() && n.certificates >= certificates) {
@@ -145,19 +174,7 @@ impl Router {
             node.pipeline = Arc::clone(&pipeline);
             node.certificates = certificates;
         } else {
-            let pipeline = Arc::clone(&pipeline);
-            nodes.insert(
-                addr,
-                KnownNode {
-                    pipeline,
-                    certificates,
-                    answers: false,
-                    leads: None,
-                    failures: 0,
-                    asking: None,
-                    rejected: None,
-                },
-            );
+            nodes.insert(addr, KnownNode::new(Arc::clone(&pipeline), certificates));
         }
         Ok(pipeline)
     }
@@ -170,6 +187,7 @@ impl Router {
     pub(crate) fn forget_cluster(&self) {
         self.cluster().forget();
         *self.named() = None;
+        self.members.addrs().clear();
         self.primary.send_replace(KnownPrimary::default());
     }
 
@@ -231,6 +249,9 @@ impl Router {
         if is_foreign || self.pipeline(&addr).is_err() {
             return;
         }
+        if !itself && let Some(node) = self.nodes().get_mut(&addr) {
+            node.is_learned = false;
+        }
         if itself {
             *self.hidden() = None;
             self.nodes().entry(addr.clone()).and_modify(|node| node.leads = Some(rank));
@@ -257,6 +278,9 @@ impl Router {
         let answer = answer.ok().and_then(|answer| answer.ok()).filter(|answer| answer.get_ref().is_primary);
         let found = answer.and_then(|answer| {
             let rank = with_epoch(self.cluster().rank_of(answer.metadata())?, answer.get_ref().epoch);
+            if rank >= self.primary.borrow().rank {
+                self.set_members(addr, &answer.get_ref().member_addrs);
+            }
             Some((answer.into_inner().primary_addr, rank))
         });
         self.hidden().clone_from(&found);
@@ -372,7 +396,8 @@ impl Router {
             return Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text);
         }
         let named = self.named().clone();
-        let nodes = self.nodes();
+        let known = self.nodes();
+        let nodes: BTreeMap<_, _> = known.iter().filter(|(_, node)| node.counts()).collect();
         let all = nodes.len();
         let up = nodes.values().filter(|n| n.answers && n.rejected.is_none()).count();
         if up > 0 {
@@ -390,22 +415,30 @@ impl Router {
         if let Some(error) = nodes.values().find_map(|n| n.rejected.clone()) {
             return error;
         }
-        let addrs: Vec<&str> = nodes.keys().map(String::as_str).collect();
+        let addrs: Vec<&str> = nodes.keys().map(|addr| addr.as_str()).collect();
         Error::new(ErrorClass::NotExecuted, "UNREACHABLE", format!("cannot connect to {}", addrs.join(", ")))
     }
 
     /// Starts asking every node for the primary, until no call waits for it.
     fn ask_all(self: &Arc<Self>) {
-        for (addr, node) in self.nodes().iter_mut() {
-            if node.asking.as_ref().is_none_or(|task| !task.is_running()) {
-                node.failures = 0;
+        self.connect_members();
+        self.nodes().iter_mut().for_each(|(addr, node)| self.start_asking(addr, node));
+    }
+
+    fn start_asking(self: &Arc<Self>, addr: &str, node: &mut KnownNode) {
+        if node.asking.as_ref().is_none_or(|task| !task.is_running()) {
+            node.failures = 0;
+            if node.counts() {
                 self.failures.send_replace(0);
-                node.asking = Some(BackgroundTask::spawn(Arc::clone(self).ask(addr.clone())));
             }
+            node.asking = Some(BackgroundTask::spawn(Arc::clone(self).ask(addr.to_owned())));
         }
     }
 
     async fn ask(self: Arc<Self>, addr: String) {
+        if !self.wait_for_turn(&addr).await {
+            return;
+        }
         let mut news = self.primary.subscribe();
         let mut answered = Instant::now();
         let mut is_first = true;
@@ -421,7 +454,9 @@ impl Router {
             let question = kv.find_primary(FindPrimaryRequest { after_epoch });
             let answer = tokio::time::timeout(ASK_TIMEOUT, question).await;
             let rejected = match &answer {
-                Ok(Ok(answer)) => self.cluster().check(&addr, answer.metadata()).err(),
+                Ok(Ok(answer)) => self.check_cluster(&addr, answer.metadata()).err(),
+                // Otherwise, a member that is down would pass for a node of another cluster.
+                Ok(Err(status)) if self.is_learned(&addr) => Error::rejected(&addr, status),
                 Ok(Err(status)) => {
                     let other = self.cluster().check(&addr, status.metadata()).err();
                     other.or_else(|| Error::rejected(&addr, status))
@@ -445,10 +480,15 @@ impl Router {
                 if !is_ours {
                     // Ask again. The node may get the data of our cluster.
                 } else if answer.is_primary {
+                    if rank >= news.borrow().rank {
+                        self.set_members(&addr, &answer.member_addrs);
+                    }
                     self.learn(&addr, rank, true);
                     // A call that still waits needs a newer primary. This node will not know it first, so ask it less
                     // often.
                     let _ = tokio::time::timeout(PAUSE.1, news.changed()).await;
+                } else if !answer.primary_addr.is_empty() && self.is_learned(&addr) {
+                    self.add_member(&answer.primary_addr);
                 } else if !answer.primary_addr.is_empty() {
                     self.learn(&answer.primary_addr, rank, false);
                 }
@@ -498,7 +538,7 @@ impl Router {
             };
             node.rejected = rejected;
         }
-        self.failures.send_replace(nodes.values().map(|n| n.failures).min().unwrap_or_default());
+        self.failures.send_replace(nodes.values().filter(|n| n.counts()).map(|n| n.failures).min().unwrap_or_default());
     }
 }
 

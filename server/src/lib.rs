@@ -89,8 +89,8 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 pub struct GlobalArgs {
     /// Nodes to connect to
     ///
-    /// Client addresses of the cluster's nodes, HOST:PORT, separated by commas. One of them is enough to find the primary. Name
-    /// all of them if the command must survive a failover.
+    /// Client addresses of the cluster's nodes, HOST:PORT, separated by commas. One that answers is enough, because the
+    /// command learns the other nodes from it.
     #[arg(
         long,
         global = true,

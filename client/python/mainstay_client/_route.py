@@ -3,6 +3,9 @@
 While a call waits for a primary, or for the answer of a silent one, a task for each node asks that node. Calls go
 only to a node that says itself that it is the primary, and the highest term wins. If the primary is out of reach, a
 node that can forward the question becomes the *relay*, and forwards the calls.
+
+The primary also names the other *members*. Their addresses may be out of reach for the client, or lead to other nodes
+there. So members are asked after the endpoints, count only with the client's cluster and timeline, and cause no errors.
 """
 
 import contextlib
@@ -11,7 +14,7 @@ import math
 import random
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import grpc
@@ -34,6 +37,9 @@ _DIRECT_INTERVAL = 5.0
 _PAUSE_MIN, _PAUSE_MAX = 0.025, 0.5
 # Maximum number of nodes that the client knows only because another node has named them.
 _NAMED_MAX = 16
+_MEMBERS_MAX = 32
+# Time after which a client that makes calls asks its primary for the members again.
+_REFRESH_INTERVAL = 30.0
 _HEADER = "mainstay-cluster"
 _FORWARD = (("mainstay-forward", "1"),)
 # With these errors, a node is still the primary.
@@ -57,6 +63,11 @@ class _Known:
     problem: Error | None = None
     """Why the node is not the primary, if that is known."""
 
+    @property
+    def is_reached(self) -> bool:
+        """Whether a node of the client's cluster has answered the last question."""
+        return self.asked_at > -math.inf and (self.problem is None or self.problem.code == "NOT_PRIMARY")
+
 
 class Route:
     """The nodes and the primary, as far as a client knows them. All methods are safe in threads."""
@@ -71,6 +82,8 @@ class Route:
         self._learning = threading.Lock()
         self._given = {endpoint: _Known(Node(shell, endpoint, tls)) for endpoint in endpoints}
         self._named: dict[str, _Known] = {}
+        self._members: dict[str, _Known] = {}
+        self._refreshed_at = time.monotonic()
         # The cluster and the timeline that the client is bound to, and their header.
         self._cluster = self._timeline = self._header = ""
         self._term = (0, 0)
@@ -81,6 +94,7 @@ class Route:
         """Binds this new route to the cluster of another one."""
         self._cluster, self._timeline, self._header = other._cluster, other._timeline, other._header
         self._term = other._term
+        self._set_members([*other._named, *other._members])
 
     async def primary(self, deadline: float, is_canceled: Callable[[], bool]) -> Primary:
         """Returns the primary. Waits for one until the deadline, unless waiting cannot help."""
@@ -97,6 +111,10 @@ class Route:
         if primary.is_relay and begun - self._tried_direct >= _DIRECT_INTERVAL:
             self._tried_direct = begun
             self.look_for_successor()
+        if begun - self._refreshed_at >= _REFRESH_INTERVAL:
+            self._refreshed_at = begun
+            with contextlib.suppress(NeverRetry):
+                self._start_asking(known for known in self._all() if known.node is primary.node)
         return primary
 
     def look_for_successor(self) -> None:
@@ -122,7 +140,15 @@ class Route:
             await known.node.close()
 
     def _all(self) -> list[_Known]:
-        return [*self._given.values(), *self._named.values()]
+        return [*self._given.values(), *self._named.values(), *self._members.values()]
+
+    def _is_member(self, known: _Known) -> bool:
+        """Whether a node is neither an endpoint, nor a primary that one has named."""
+        return known.node.endpoint not in self._given and self._named.get(known.node.endpoint) is not known
+
+    def _counted(self) -> list[_Known]:
+        """Returns the nodes that decide when a call fails, and with which error."""
+        return [known for known in self._all() if known.is_reached or not self._is_member(known)]
 
     def _set_primary(self, primary: Primary | None) -> None:
         self._primary = primary
@@ -130,11 +156,11 @@ class Route:
 
     def _is_misconfigured(self, since: float) -> bool:
         """Whether each node has just shown that the client has a wrong port or wrong TLS settings."""
-        problems = [known.problem if known.asked_at >= since else None for known in self._all()]
+        problems = [known.problem if known.asked_at >= since else None for known in self._counted()]
         return all(problem and (problem.code == "TLS" or isinstance(problem, NeverRetry)) for problem in problems)
 
     def _no_primary(self) -> Error:
-        nodes = self._all()
+        nodes = self._counted()
         problems = [k.problem or NotExecuted(f"{k.node.endpoint} did not answer in time", "TIMEOUT") for k in nodes]
         codes = [problem.code for problem in problems]
         code = next((code for code in ("NOT_PRIMARY", "WRONG_CLUSTER", "TLS") if code in codes), "UNREACHABLE")
@@ -142,12 +168,29 @@ class Route:
 
     def _ask_all(self) -> None:
         self._ask_until = time.monotonic() + 2 * SILENCE
-        for known in self._all():
+        self._start_asking(self._all())
+
+    def _start_asking(self, nodes: Iterable[_Known]) -> None:
+        for known in nodes:
             if not self.is_closed:
                 self._shell.spawn("ask", known, functools.partial(self._keep_asking, known))
 
+    async def _wait_for_endpoints(self) -> bool:
+        """Gives the endpoints a head start over a member. Returns whether the member must still be asked."""
+        begun = time.monotonic()
+        primary = self._primary
+
+        def have_failed() -> bool:
+            return all(known.asked_at >= begun - SILENCE and not known.is_reached for known in self._given.values())
+
+        await self._changed.wait(lambda: self.is_closed or have_failed(), SILENCE)
+        is_found = self._primary is not None and self._primary is not primary
+        return not is_found and not self.is_closed
+
     async def _keep_asking(self, known: _Known) -> None:
         """Asks at least once, even if another node has answered: that one may belong to an older timeline."""
+        if self._is_member(known) and not known.is_reached and not await self._wait_for_endpoints():
+            return
         answered_at = had_primary_at = time.monotonic()
         while True:
             await self._ask(known, forward=False)
@@ -194,16 +237,19 @@ class Route:
             return
         assert answer is not None
         header = next((str(value) for name, value in await call.headers() if name == _HEADER), "")
-        named = self._named
+        before = self._all()
         with self._learning:
-            known.problem = self._bind(node, header) or self._learn(node, answer, is_relay=forward)
+            known.problem = self._bind(known, header) or self._learn(known, answer, is_relay=forward)
             known.asked_at = begun
-        if self._named is not named:
+        if not answer.is_primary and self._all() != before:
             self.look_for_successor()
 
-    def _bind(self, node: Node, header: str) -> Error | None:
+    def _bind(self, known: _Known, header: str) -> Error | None:
         """Binds the client to the first cluster, and follows its newest timeline. Returns why a node is foreign."""
+        node = known.node
         parts = header.split("/")
+        if self._is_member(known) and parts[:2] != [self._cluster, self._timeline]:
+            return NotExecuted(f"{node.endpoint} is no member of this cluster", "WRONG_CLUSTER")
         if len(parts) < 3 or not parts[2].isdecimal():
             # A witness has no data, and so no header.
             return None
@@ -221,10 +267,14 @@ class Route:
             return None
         return NotExecuted(f"{node.endpoint} {why}", "WRONG_CLUSTER")
 
-    def _learn(self, node: Node, answer: kv.FindPrimaryResponse, *, is_relay: bool) -> Error | None:
+    def _learn(self, known: _Known, answer: kv.FindPrimaryResponse, *, is_relay: bool) -> Error | None:
         """Takes the answer of a node of this client's timeline. Returns why it is not the primary."""
+        node = known.node
         if not answer.is_primary:
-            self._add(answer.primary_addr)
+            if self._is_member(known):
+                self._set_members([*self._members, answer.primary_addr])
+            else:
+                self._add(answer.primary_addr)
             return NotExecuted(f"{node.endpoint} is not the primary", "NOT_PRIMARY")
         term = (self._term[0], answer.epoch)
         if term < self._term:
@@ -232,6 +282,7 @@ class Route:
             why = f"{verb} the primary of epoch {answer.epoch}, but this client has seen epoch {self._term[1]}"
             advice = "the data may have been rolled back to older disks, and the application needs a new client"
             return NotExecuted(f"{node.endpoint} {why}; if that lasts, {advice}", "NOT_PRIMARY")
+        self._set_members([node.endpoint, *answer.member_addrs])
         current = self._primary
         if current is None or term > self._term or (current.is_relay and not is_relay):
             metadata = self._login + (((_HEADER, self._header),) if self._header else ())
@@ -243,6 +294,17 @@ class Route:
         endpoint = parse_endpoint(named)
         if endpoint is None or endpoint in self._given or endpoint in self._named:
             return
+        if (member := self._members.get(endpoint)) and member.problem and member.problem.code == "WRONG_CLUSTER":
+            return
         # A new dict, because calls read the old one without a mutex.
         newest = list(self._named.items())[1 - _NAMED_MAX :]
-        self._named = dict([*newest, (endpoint, _Known(Node(self._shell, endpoint, self._tls)))])
+        self._named = dict([*newest, (endpoint, self._member_at(endpoint))])
+        self._set_members(self._members)
+
+    def _set_members(self, addresses: Iterable[str]) -> None:
+        endpoints = [endpoint for endpoint in map(parse_endpoint, addresses) if endpoint]
+        others = [endpoint for endpoint in endpoints if endpoint not in self._given and endpoint not in self._named]
+        self._members = {endpoint: self._member_at(endpoint) for endpoint in others[:_MEMBERS_MAX]}
+
+    def _member_at(self, endpoint: str) -> _Known:
+        return self._members.get(endpoint) or _Known(Node(self._shell, endpoint, self._tls))

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from conftest import Connect, NewCluster
-from nodes import TIMEOUT, mainstay, until
+from nodes import TIMEOUT, Node, mainstay, until
 
 from mainstay_client import Indeterminate, NeverRetry, NotExecuted, Put, Write
 
@@ -64,6 +64,42 @@ def test_each_increment_counts_once_while_primaries_are_killed_and_paused(
             assert sorted(n for results in acknowledged for key, n in results if key == entry.key) == sums
             assert [n for key, n in seen if key == entry.key] == sums
         assert {key for key, _ in seen} == set(counters)
+
+
+@pytest.mark.parametrize("failure", ["kill", "pause"])
+def test_one_endpoint_is_enough_for_a_failover(connect: Connect, new_cluster: NewCluster, failure: str) -> None:
+    primary = new_cluster(3).start().primary()
+    with connect(primary.endpoint, timeout=TIMEOUT) as db:
+        assert db.increment("n") == 1
+        getattr(primary, failure)()
+        assert db.increment("n") == 2
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_the_address_of_a_member_never_leads_to_other_data(
+    connect: Connect, new_cluster: NewCluster, is_restored: bool
+) -> None:
+    cluster = new_cluster(1).start()
+    (primary,) = cluster.nodes
+    member = Node(primary.data.parent, 2)
+    cluster.nodes.append(member)
+    member.args = ["--join", primary.peer, "--part", "learner"]
+    member.start()
+    mainstay("backup", "create", "--endpoints", primary.endpoint)
+    with connect(primary.endpoint, timeout=TIMEOUT) as db:
+        db.put("k", "ours", ack="archived")
+        cluster.kill()
+        shutil.rmtree(member.data)
+        if is_restored:
+            mainstay("restore", "--repository", cluster.repository, "--to-latest", "--data", member.data)
+        member.args = []
+        member.start()
+        mainstay("put", "k", "other", "--endpoints", member.endpoint)
+        with pytest.raises(NotExecuted) as failed:
+            db.get("k", timeout=2)
+        assert failed.value.code == "UNREACHABLE" and member.endpoint not in str(failed.value)
+        primary.start()
+        assert [entry.value for entry in db.scan()] == [b"ours"]
 
 
 @pytest.mark.parametrize("failure", ["kill", "pause"])

@@ -6,6 +6,7 @@
 mod clusters;
 mod fallback;
 mod manual;
+mod members;
 mod node;
 mod outcomes;
 mod resilience;

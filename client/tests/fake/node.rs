@@ -59,6 +59,8 @@ pub(crate) struct Script {
     pub(crate) cluster: Mutex<Option<&'static str>>,
     /// The linked clusters, whether the links have caught up, and how often a client has asked for that.
     pub(crate) links: Mutex<(Vec<String>, bool, u64)>,
+    /// The other members that the node names as the primary.
+    pub(crate) members: Mutex<Vec<String>>,
     /// The conditions of all writes.
     pub(crate) conditions: Mutex<Vec<v1::Condition>>,
     pub(crate) arrived: Notify,
@@ -224,6 +226,7 @@ impl Kv for FakeApi {
                     is_primary,
                     epoch,
                     primary_addr,
+                    member_addrs: self.0.members.lock().unwrap().clone(),
                     linked_clusters,
                     links_caught_up,
                     ..Default::default()
@@ -432,6 +435,7 @@ impl Fake {
             leases: Mutex::default(),
             cluster: Mutex::default(),
             links: Mutex::default(),
+            members: Mutex::default(),
             conditions: Mutex::default(),
             arrived: Notify::new(),
             status: watch::Sender::new(status),

@@ -70,6 +70,9 @@ pub struct FindPrimaryResponse {
     /// Address where the primary serves clients.
     #[prost(string, tag = "3")]
     pub primary_addr: ::prost::alloc::string::String,
+    /// Addresses where the other members with data serve clients. Only the primary sets them, and only for an authenticated caller.
+    #[prost(string, repeated, tag = "4")]
+    pub member_addrs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The other fields are only set by the primary of a cluster that has links.
     #[prost(string, tag = "105")]
     pub cluster_id: ::prost::alloc::string::String,

@@ -36,6 +36,15 @@ impl Service {
         self.driver.cluster()
     }
 
+    /// The addresses at which the other members with data serve clients.
+    #[must_use]
+    pub fn other_client_addrs(&self) -> Vec<String> {
+        let cluster = self.cluster();
+        let members = cluster.configuration.iter().flat_map(|configuration| &configuration.rule.members);
+        let others = members.filter(|member| member.node != self.node_id() && member.part.has_data());
+        others.map(|member| member.client_addr.clone()).filter(|addr| !addr.is_empty()).collect()
+    }
+
     /// An upper bound for the age of this node's data, if there is one.
     #[must_use]
     pub fn data_age(&self) -> Option<Duration> {

@@ -264,10 +264,15 @@ impl Kv for KvApi {
     }
 
     async fn find_primary(&self, request: Request<v1::FindPrimaryRequest>) -> Answer<v1::FindPrimaryResponse> {
+        let is_authenticated = caller(&request).is_ok();
         let after = Epoch(request.into_inner().after_epoch);
         let answer = self.service.find_primary(after).await.map(|role| v1::FindPrimaryResponse {
             is_primary: role.role == RoleName::Primary,
             epoch: role.epoch.0,
+            member_addrs: match role.role {
+                RoleName::Primary if is_authenticated => self.service.other_client_addrs(),
+                _ => Vec::new(),
+            },
             primary_addr: role.primary_client_addr.unwrap_or_default(),
             ..self.links.links_for_clients()
         });

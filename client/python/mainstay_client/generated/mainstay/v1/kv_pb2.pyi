@@ -65,10 +65,11 @@ class FindPrimaryRequest(_message.Message):
     def __init__(self, after_epoch: _Optional[int] = ...) -> None: ...
 
 class FindPrimaryResponse(_message.Message):
-    __slots__ = ("is_primary", "epoch", "primary_addr", "cluster_id", "cluster_number", "linked_clusters", "links_caught_up")
+    __slots__ = ("is_primary", "epoch", "primary_addr", "member_addrs", "cluster_id", "cluster_number", "linked_clusters", "links_caught_up")
     IS_PRIMARY_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PRIMARY_ADDR_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_ADDRS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_NUMBER_FIELD_NUMBER: _ClassVar[int]
     LINKED_CLUSTERS_FIELD_NUMBER: _ClassVar[int]
@@ -76,11 +77,12 @@ class FindPrimaryResponse(_message.Message):
     is_primary: bool
     epoch: int
     primary_addr: str
+    member_addrs: _containers.RepeatedScalarFieldContainer[str]
     cluster_id: str
     cluster_number: int
     linked_clusters: _containers.RepeatedScalarFieldContainer[str]
     links_caught_up: bool
-    def __init__(self, is_primary: bool = ..., epoch: _Optional[int] = ..., primary_addr: _Optional[str] = ..., cluster_id: _Optional[str] = ..., cluster_number: _Optional[int] = ..., linked_clusters: _Optional[_Iterable[str]] = ..., links_caught_up: bool = ...) -> None: ...
+    def __init__(self, is_primary: bool = ..., epoch: _Optional[int] = ..., primary_addr: _Optional[str] = ..., member_addrs: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[str] = ..., cluster_number: _Optional[int] = ..., linked_clusters: _Optional[_Iterable[str]] = ..., links_caught_up: bool = ...) -> None: ...
 
 class Operation(_message.Message):
     __slots__ = ("put", "delete", "delete_range", "increment")
