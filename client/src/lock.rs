@@ -73,6 +73,14 @@ impl Client {
     /// # Errors
     /// Those of [`Client::lease`], [`Client::get`], [`Client::write`] and [`Client::watch_with`].
     pub async fn lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Lock> {
+        self.lock_with(key, b"", ttl).await
+    }
+
+    /// [`Client::lock`] with a value for the key, which can tell others who holds the lock.
+    ///
+    /// # Errors
+    /// Those of [`Client::lock`].
+    pub async fn lock_with(&self, key: impl Into<Vec<u8>>, value: &[u8], ttl: Duration) -> Result<Lock> {
         if !TTLS.contains(&ttl) {
             let text = "the time to live of a lock must be from one second to one day";
             return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
@@ -94,7 +102,7 @@ impl Client {
             if !lease.is_alive() {
                 lease = self.lease(ttl).await?;
             }
-            match self.claim(&key, &lease).await {
+            match self.claim(&key, value, &lease).await {
                 Ok(Some(token)) => {
                     *turn = changes;
                     return Ok(Lock { client: self.clone(), key, token, lease });
@@ -129,14 +137,25 @@ impl Client {
     /// # Errors
     /// Those of [`Client::lease`] and [`Client::write`].
     pub async fn try_lock(&self, key: impl Into<Vec<u8>>, ttl: Duration) -> Result<Option<Lock>> {
+        self.try_lock_with(key, b"", ttl).await
+    }
+
+    /// [`Client::try_lock`] with a value for the key.
+    ///
+    /// # Errors
+    /// Those of [`Client::try_lock`].
+    pub async fn try_lock_with(&self, key: impl Into<Vec<u8>>, value: &[u8], ttl: Duration) -> Result<Option<Lock>> {
         let (key, lease) = (key.into(), self.lease(ttl).await?);
-        Ok(self.claim(&key, &lease).await?.map(|token| Lock { client: self.clone(), key, token, lease }))
+        Ok(self.claim(&key, value, &lease).await?.map(|token| Lock { client: self.clone(), key, token, lease }))
     }
 
     /// Returns the token, or `None` if the key exists. After an error, the end of the lease deletes the key.
-    async fn claim(&self, key: &[u8], lease: &Lease) -> Result<Option<u64>> {
+    async fn claim(&self, key: &[u8], value: &[u8], lease: &Lease) -> Result<Option<u64>> {
         // A failover must not lose the claim, also in mode `async`.
-        match self.write(Write::new().put_leased(key, "", lease).condition(Condition::absent(key)).replicated()).await {
+        match self
+            .write(Write::new().put_leased(key, value, lease).condition(Condition::absent(key)).replicated())
+            .await
+        {
             Ok(written) => Ok(Some(written.lsn)),
             Err(e) if e.kind() == ErrorKind::ConditionFailed => Ok(None),
             Err(e) => Err(e),

@@ -66,6 +66,22 @@ pub(crate) fn adopt_orphans() {
     let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
 }
 
+/// Whether a process has more than its first thread. Only Linux's `/proc` tells that.
+pub(crate) fn has_several_threads(pid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let threads = status.lines().find_map(|line| line.strip_prefix("Threads:")?.trim().parse::<u32>().ok());
+    threads > Some(1)
+}
+
+/// Ends this process with a signal, as if it had no handler. Returns if that is impossible, as it is for process 1 of a container.
+pub(crate) fn die_of(signal: i32) {
+    if !rustix::process::getpid().is_init() {
+        // This process has not failed, and its core dump could replace that of its child.
+        let _ = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) });
+        let _ = signal_hook::low_level::emulate_default_handler(signal);
+    }
+}
+
 /// Where a file system keeps its files.
 #[cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only Linux identifies its file systems"))]
 pub(crate) enum StorageKind {

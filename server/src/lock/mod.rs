@@ -1,14 +1,17 @@
 //! `mainstay lock`: run a command while holding a lock.
 //!
 //! The command and its descendants must have ended before the cluster can give the lock to another client. So they get SIGTERM while
-//! the lease still has some time left, and SIGKILL just before it ends.
+//! the lease still has some time left, and SIGKILL just before it ends. While the lease is renewed, an orderly stop has no time limit.
 
+mod deadline;
 mod guard;
+mod holder;
 mod job;
 mod process_tree;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
@@ -26,11 +29,13 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use crate::failure::{Hint, usage};
 use crate::notation::Notation;
 use crate::{GlobalArgs, OutputFormat, connect, output, system};
+use deadline::Deadline;
 use guard::GuardProcess;
+use holder::Holder;
 use job::LockedCommand;
 
-/// Maximum time that the lease has left when the command gets SIGTERM. With a short TTL, it is a quarter of the TTL.
-const NOTICE_MAX: Duration = Duration::from_secs(5);
+/// The signals that ask for an orderly stop.
+const STOP_SIGNALS: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
 
 /// Time between two polls of the lease. A timer would not count the time for which the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
@@ -56,8 +61,8 @@ Examples:
 The command gets the key in MAINSTAY_LOCK_KEY, and the fencing token in MAINSTAY_LOCK_TOKEN. Signals are
 passed on to it. If the lock is lost, the command and its descendants get SIGTERM, and then SIGKILL.
 
-The exit code is that of the command, or 6 if another client holds the lock, 7 if the lock was lost, and 8 if the
-cluster is unavailable.")]
+It ends as the command did, with its exit code or its signal. The exit code is 6 if another client holds the lock,
+7 if the lock was lost, and 8 if the cluster is unavailable.")]
 pub struct LockArgs {
     /// The key of the lock
     key: String,
@@ -93,52 +98,55 @@ pub(crate) async fn run(global: &GlobalArgs, args: LockArgs) -> anyhow::Result<E
     }
     let client = connect::client(global)?;
     // A handler would undo what `nohup` or a shell has ignored, also for the command.
-    let heeded = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2].into_iter().filter(|s| system::heeds(*s));
+    let heeded = STOP_SIGNALS.into_iter().chain([SIGUSR1, SIGUSR2]).filter(|s| system::heeds(*s));
     let mut signals = Signals::new(heeded).context("cannot handle signals")?;
     let guard = GuardProcess::start()?;
+    let value = serde_json::to_vec(&Holder::this_process())?;
     let taken = tokio::select! {
         biased;
-        Some(origin) = signals.next() => Err(Ok(killed_by(origin.signal))),
-        taken = take(&client, &args, global.output) => match taken {
+        Some(origin) = signals.next() => Err(Ok(ExitStatus::from_raw(origin.signal))),
+        taken = take(&client, &args, &value, global.output) => match taken {
             Ok(Some(lock)) => Ok(lock),
-            Ok(None) => Err(give_up(&args)),
+            Ok(None) => Err(give_up(&client, &args).await),
             Err(e) => Err(Err(not_taken(e))),
         },
     };
-    let result = match taken {
+    let ended = match taken {
         Ok(lock) => {
-            let result = hold(&client, &lock, &args, &mut signals, guard).await;
+            let ended = hold(&client, &lock, &args, &mut signals, guard).await;
             release(lock, global.output).await;
-            result
+            ended
         }
-        Err(result) => {
+        Err(ended) => {
+            drop(guard);
             let _ = timeout(CANCEL_TIMEOUT, client.revoke_all()).await;
-            result
+            ended
         }
     };
-    // After Ctrl-C, a shell continues its script unless this process dies of the signal.
-    if matches!(result, Ok(Exit::Interrupted)) {
-        let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
-    }
-    result
+    ended.map(end_as)
 }
 
 /// Acquires the lock. Returns `None` if another client holds it for too long.
-async fn take(client: &Client, args: &LockArgs, format: OutputFormat) -> mainstay_client::Result<Option<Lock>> {
+async fn take(
+    client: &Client,
+    args: &LockArgs,
+    value: &[u8],
+    format: OutputFormat,
+) -> mainstay_client::Result<Option<Lock>> {
     let wait = if args.no_wait { Some(Duration::ZERO) } else { args.wait };
     let end = wait.and_then(|wait| Instant::now().checked_add(wait));
     // The first and the last attempt have their whole timeout, so that an unavailable cluster does not pass for a holder.
-    let attempt = || client.try_lock(args.key.as_str(), args.ttl);
+    let attempt = || client.try_lock_with(args.key.as_str(), value, args.ttl);
     let first = attempt().await?;
     if first.is_some() || end.is_some_and(|end| end <= Instant::now()) {
         return Ok(first);
     }
     if format != OutputFormat::Json && std::io::stderr().is_terminal() {
-        output::eprint(format!("waiting for the lock {:?}", args.key));
+        output::eprint(format!("waiting for the lock {:?}{}", args.key, holder_note(client, args).await));
     }
     let waiting = async {
         loop {
-            match client.lock(args.key.as_str(), args.ttl).await {
+            match client.lock_with(args.key.as_str(), value, args.ttl).await {
                 Err(e) if e.class() != ErrorClass::NeverRetry => sleep(RETRY_PAUSE).await,
                 result => return result.map(Some),
             }
@@ -151,10 +159,20 @@ async fn take(client: &Client, args: &LockArgs, format: OutputFormat) -> mainsta
     }
 }
 
-fn give_up(args: &LockArgs) -> anyhow::Result<Exit> {
-    let what = format!("another client holds the lock {:?}, so the command was not started", args.key);
-    let next = "wait longer with --wait; if the key was written with `mainstay put`, delete it".to_owned();
-    args.conflict_exit_code.map(Exit::Command).ok_or_else(|| Hint { what, next, exit: Exit::ConditionNotMet }.into())
+/// Names the holder of the lock after its key, if the holder is known.
+async fn holder_note(client: &Client, args: &LockArgs) -> String {
+    Holder::of(client, &args.key).await.map(|holder| format!(" ({holder})")).unwrap_or_default()
+}
+
+async fn give_up(client: &Client, args: &LockArgs) -> anyhow::Result<ExitStatus> {
+    if let Some(code) = args.conflict_exit_code {
+        // A wait status has the exit code in its second byte.
+        return Ok(ExitStatus::from_raw(i32::from(code) << 8));
+    }
+    let holder = holder_note(client, args).await;
+    let what = format!("another client holds the lock {:?}{holder}, so the command was not started", args.key);
+    let advice = if holder.is_empty() { "; if the key was written with `mainstay put`, delete it" } else { "" };
+    Err(Hint { what, next: format!("wait longer with --wait{advice}"), exit: Exit::ConditionNotMet }.into())
 }
 
 /// Converts an error from acquiring the lock. Even if the outcome of the claim is unknown, the command has not run, so
@@ -175,53 +193,30 @@ async fn hold(
     args: &LockArgs,
     signals: &mut Signals,
     guard: GuardProcess,
-) -> anyhow::Result<Exit> {
-    let notice = NOTICE_MAX.min(args.ttl / 4);
-    // The last fifth of the notice is for finding and killing the processes.
-    let grace = || lock.time_left().min(notice).saturating_sub(notice / 5);
+) -> anyhow::Result<ExitStatus> {
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
     command.env("MAINSTAY_LOCK_KEY", &args.key).env("MAINSTAY_LOCK_TOKEN", lock.token().to_string());
-    let mut job = LockedCommand::start(&mut command, guard)?;
-    let mut lost = std::pin::pin!(async {
-        tokio::select! {
-            biased;
-            () = until_time_left(lock, notice) => {
-                ("could not be renewed", "; look at `mainstay status`, and name all nodes in --endpoints")
+    let deadline = Deadline::new(lock, args.ttl, &guard);
+    let mut job = LockedCommand::start(&mut command, &guard)?;
+    let not_renewed = ("could not be renewed in time", ", and look at `mainstay status`");
+    let (why, advice) = tokio::select! {
+        biased;
+        () = deadline.reached() => not_renewed,
+        () = until_key_changed(client, &args.key, lock.token()) => ("was deleted or overwritten", ""),
+        status = job.finish(signals, &deadline) => {
+            // If this process was paused, the guard may be what has ended the command.
+            if !deadline.has_come() {
+                return Ok(status);
             }
-            () = until_key_changed(client, &args.key, lock.token()) => ("was deleted or overwritten", ""),
+            not_renewed
         }
-    });
-    let mut is_stopping = false;
-    loop {
-        tokio::select! {
-            biased;
-            (why, advice) = &mut lost => {
-                job.terminate(grace()).await;
-                let what = format!("the lock {:?} {why}, so the command was ended", args.key);
-                let next = format!("check how far the command has come before you run it again{advice}");
-                return Err(Hint { what, next, exit: Exit::Unknown }.into());
-            }
-            // This comes first, because the command may already have ended after the same Ctrl-C.
-            Some(origin) = signals.next() => {
-                is_stopping |= ![SIGUSR1, SIGUSR2].contains(&origin.signal);
-                job.forward(&origin);
-            }
-            status = job.wait() => {
-                // A shell that a signal has stopped leaves its children running, even if it has a trap.
-                if is_stopping || status.code().is_none() {
-                    job.terminate(grace()).await;
-                }
-                return Ok(exit_of(status));
-            }
-        }
-    }
-}
-
-async fn until_time_left(lock: &Lock, left: Duration) {
-    while lock.time_left() > left {
-        sleep(CHECK_INTERVAL).await;
-    }
+    };
+    deadline.take_over_from_guard();
+    job.terminate(deadline.grace(), "the lock is lost").await;
+    let what = format!("the lock {:?} {why}, so the command was ended", args.key);
+    let next = format!("check how far the command has come before you run it again{advice}");
+    Err(Hint { what, next, exit: Exit::Unknown }.into())
 }
 
 /// Returns when the key no longer has the version `token`. Retries after errors: the lease limits how long they last.
@@ -246,14 +241,10 @@ async fn release(lock: Lock, format: OutputFormat) {
     }
 }
 
-/// Returns the exit code that a shell would report.
-fn exit_of(status: ExitStatus) -> Exit {
-    match std::os::unix::process::ExitStatusExt::signal(&status) {
-        Some(signal) => killed_by(signal),
-        None => Exit::Command(status.code().and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX)),
-    }
-}
-
-fn killed_by(signal: i32) -> Exit {
-    if signal == SIGINT { Exit::Interrupted } else { Exit::Command((128 + signal).try_into().unwrap_or(u8::MAX)) }
+/// Ends this process as the command has ended. systemd takes only the signal for a clean stop, and a shell would continue its script
+/// after Ctrl-C. Where that is impossible, returns the exit code that a shell reports for the signal.
+fn end_as(status: ExitStatus) -> Exit {
+    status.signal().into_iter().for_each(system::die_of);
+    let code = status.code().or(status.signal().map(|signal| 128 + signal));
+    Exit::Command(code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX))
 }

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::Duration;
 
@@ -18,6 +19,9 @@ const HOUR: &[&str] = &["--ttl", "1h"];
 
 /// Prints the IDs of a shell, of its child, and of an orphan in another session. All ignore SIGTERM.
 const STUBBORN: &str = "trap '' TERM; echo $$; sleep 600 & echo $!; (setsid sleep 600 & echo $!); wait";
+
+/// A launcher that has an older child, which is none of the command's. It prints the ID of that child.
+const WITH_OLDER_CHILD: &[&str] = &["sh", "-c", "sleep 600 >/dev/null 2>&1 & echo $!; exec \"$@\"", "sh"];
 
 fn start(scratch: &Scratch, args: &[&str]) -> TestNode {
     let mut node = TestNode::new(scratch, 1, args);
@@ -100,12 +104,18 @@ fn the_command_gets_the_token_and_the_input_and_decides_the_exit_code() {
     let (key, token, open_files) = (holder.line(), holder.line(), holder.line());
     let entry = json(&["get", &key, "--endpoints", &node.client], &[0]);
     assert_eq!((entry["version"].to_string(), open_files.as_str()), (token, "200"));
+    let named = format!("process {} on {}", holder.process.id(), sysinfo::System::host_name().unwrap());
+    check_refusal(&run(&node.client, &["--no-wait"], "true"), "a held lock", 6, &[&named, "started at 20"]);
     holder.process.stdin.as_ref().unwrap().write_all(b"42\n").unwrap();
     let out = holder.finish();
     assert_eq!((out.status.code(), out.stderr.as_slice()), (Some(42), &b""[..]));
     assert!(is_free(&node));
 
-    assert_eq!(run(&node.client, HOUR, "kill -KILL $$").status.code(), Some(137));
+    assert_eq!(run(&node.client, HOUR, "exit 143").status.code(), Some(143));
+    for signal in [Signal::KILL, Signal::TERM, Signal::USR1, Signal::ABORT].map(Signal::as_raw) {
+        let status = run(&node.client, HOUR, &format!("ulimit -c 0; kill -{signal} $$")).status;
+        assert!(status.signal() == Some(signal) && !status.core_dumped(), "{status}");
+    }
     let lock = |args: &[&str]| mainstay(&[&["lock", "--endpoints", &node.client], args].concat());
     check_refusal(&lock(&["lock/a", "--ttl", "1h", "--", "no-such-program", "-x"]), "missing", 127, &["sh -c"]);
     check_refusal(&lock(&["lock/a", "--ttl", "1h", "--", "/dev/null"]), "no program", 126, &["executable"]);
@@ -132,7 +142,7 @@ async fn a_second_command_gives_up_or_waits() {
     let quiet = run(&node.client, &["-n", "-E", "0"], "echo ran");
     assert!(quiet.status.success() && quiet.stdout.is_empty() && quiet.stderr.is_empty(), "{quiet:?}");
     interrupted.signal(Signal::TERM);
-    assert!(interrupted.finish().status.code() == Some(143) && interrupted.lines.next().is_none());
+    assert!(interrupted.finish().status.signal() == Some(Signal::TERM.as_raw()) && interrupted.lines.next().is_none());
 
     let token = held.token();
     held.unlock().await.unwrap();
@@ -180,11 +190,14 @@ async fn commands_run_one_at_a_time_through_a_failover() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
     cluster.start();
-    let (primary, endpoints, log) = (cluster.settled().await.node_id, cluster.endpoint_list(), scratch.join("log"));
+    let primary = cluster.settled().await.node_id;
+    // The commands learn the other nodes from this one.
+    let endpoint = cluster.node(primary).client.clone();
+    let log = scratch.join("log");
     let script = format!("echo $MAINSTAY_LOCK_TOKEN | tee -a {log:?}; cat; echo $MAINSTAY_LOCK_TOKEN >>{log:?}");
-    let mut first = Holder::start(&endpoints, HOUR, &script);
+    let mut first = Holder::start(&endpoint, HOUR, &script);
     first.line();
-    let mut others = [(); 4].map(|()| Holder::spawn(command(&[], &endpoints, HOUR, &script).stdin(Stdio::null())));
+    let mut others = [(); 4].map(|()| Holder::spawn(command(&[], &endpoint, HOUR, &script).stdin(Stdio::null())));
     until_refused(cluster.node(primary), 12).await;
     cluster.node(primary).kill();
     cluster.client().put("failover", "done").await.unwrap();
@@ -220,7 +233,7 @@ async fn signals_reach_the_command_which_keeps_the_lock_until_it_ends() {
     let [child] = holder.pids();
     holder.signal(Signal::HUP);
     holder.signal(Signal::TERM);
-    assert!(holder.finish().status.code() == Some(143) && has_ended(child) && is_free(&node));
+    assert!(holder.finish().status.signal() == Some(Signal::TERM.as_raw()) && has_ended(child) && is_free(&node));
 
     let mut holder = Holder::start(&node.client, HOUR, "trap 'exit 1' TERM; sleep 600 & echo $!; wait");
     let [child] = holder.pids();
@@ -264,7 +277,12 @@ async fn all_processes_of_a_holder_that_is_cut_off_end_before_the_next_one_start
     proxy.set(Fault::Drop);
     let _next = Client::connect([&node.client]).unwrap().lock("lock/a", Duration::from_secs(60)).await.unwrap();
     assert_eq!(pids.map(has_ended), [true; 3]);
-    check_refusal(&holder.finish(), "a lost lock", 7, &["could not be renewed", "was ended"]);
+    check_refusal(
+        &holder.finish(),
+        "a lost lock",
+        7,
+        &["could not be renewed", "was ended", "sent SIGKILL", "(sleep)"],
+    );
 }
 
 #[test]
@@ -272,10 +290,8 @@ async fn all_processes_of_a_holder_that_is_cut_off_end_before_the_next_one_start
 fn the_command_may_clean_up_after_its_key_was_deleted() {
     let scratch = Scratch::new();
     let node = start(&scratch, &[]);
-    // The shell has an older child, which is none of the command's.
-    let launcher = ["sh", "-c", "sleep 600 >/dev/null 2>&1 & echo $!; exec \"$@\"", "sh"];
     let script = "trap 'echo cleaned; exit 0' TERM; sleep 600 & echo $!; wait";
-    let mut holder = Holder::spawn(&mut command(&launcher, &node.client, HOUR, script));
+    let mut holder = Holder::spawn(&mut command(WITH_OLDER_CHILD, &node.client, HOUR, script));
     let [older, child] = holder.pids();
     assert!(node.run(&["put", "lock/ab", "another key"]).status.success());
     assert!(node.run(&["delete", "lock/a"]).status.success());
@@ -291,11 +307,100 @@ async fn the_command_ends_if_mainstay_lock_is_killed() {
     let scratch = Scratch::new();
     let node = start(&scratch, &[]);
     let script = "trap '' TERM; echo $$; sleep 600 & echo $!; trap 'echo supervised' USR1; echo ready; wait; wait";
-    let mut holder = Holder::start(&node.client, HOUR, script);
+    let mut holder = Holder::spawn(&mut command(WITH_OLDER_CHILD, &node.client, HOUR, script));
+    let [older] = holder.pids();
     let pids: [u32; 2] = holder.pids();
     assert_eq!(holder.line(), "ready");
     holder.signal(Signal::USR1);
     assert_eq!(holder.line(), "supervised");
     holder.signal(Signal::KILL);
     until("the end of the command", || async { pids.map(has_ended) }, |ended| *ended == [true; 2]).await;
+    assert!(String::from_utf8(holder.finish().stderr).unwrap().contains("`mainstay lock` has died"));
+    assert!(!has_ended(older));
+    kill_process(Pid::from_raw(older.cast_signed()).unwrap(), Signal::KILL).unwrap();
+}
+
+/// Builds a program whose first thread ends, while another one runs on.
+fn without_first_thread(scratch: &Scratch) -> PathBuf {
+    let source = "#include <pthread.h>\n#include <unistd.h>\nvoid *run(void *arg) { sleep(600); return arg; }\n\
+                  int main(void) { pthread_t thread; pthread_create(&thread, 0, run, 0); pthread_exit(0); }\n";
+    let program = scratch.join("threads");
+    std::fs::write(program.with_extension("c"), source).unwrap();
+    assert!(
+        Command::new("cc")
+            .arg(program.with_extension("c"))
+            .args(["-pthread", "-o"])
+            .arg(&program)
+            .status()
+            .unwrap()
+            .success()
+    );
+    program
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn all_processes_of_a_paused_holder_end_before_the_next_one_starts() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let script = format!("trap '' TERM; {:?} & echo $!; {STUBBORN}", without_first_thread(&scratch));
+    let mut holder = Holder::start(&node.client, &[], &script);
+    let pids: [u32; 4] = holder.pids();
+    holder.signal(Signal::STOP);
+    let _next = Client::connect([&node.client]).unwrap().lock("lock/a", Duration::from_secs(60)).await.unwrap();
+    assert_eq!(pids.map(has_ended), [true; 4]);
+    holder.signal(Signal::CONT);
+    check_refusal(&holder.finish(), "a pause", 7, &["could not be renewed"]);
+}
+
+/// Starts a service behind a script without `exec`, and stops the script. The service goes on until its input ends.
+fn stopping_service(endpoints: &str) -> (Holder, u32) {
+    let service = "trap \"echo stopping\" TERM; trap \"echo reloading\" USR1; echo $$; until read line; do :; done";
+    let mut holder = Holder::start(endpoints, HOUR, &format!("sh -c '{service}'; exit 1"));
+    let [service] = holder.pids();
+    holder.signal(Signal::TERM);
+    assert_eq!(holder.line(), "stopping");
+    (holder, service)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+async fn a_service_keeps_the_lock_and_its_guard_for_as_long_as_it_needs_to_stop() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let (mut holder, service) = stopping_service(&node.client);
+    // This is longer than the 4 s that processes get after the loss of the lock.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    holder.signal(Signal::USR1);
+    assert_eq!(holder.line(), "reloading");
+    assert!(!is_free(&node));
+    holder.process.stdin.as_ref().unwrap().write_all(b"done\n").unwrap();
+    let out = holder.finish();
+    assert!(out.status.signal() == Some(Signal::TERM.as_raw()) && has_ended(service) && is_free(&node), "{out:?}");
+    assert!(!String::from_utf8_lossy(&out.stderr).contains("SIGKILL"), "{out:?}");
+
+    let (mut holder, service) = stopping_service(&node.client);
+    assert!(node.run(&["delete", "lock/a"]).status.success());
+    let _input = holder.process.stdin.take();
+    check_refusal(
+        &holder.finish(),
+        "a lock that is lost meanwhile",
+        7,
+        &["was deleted", &format!("process {service}")],
+    );
+
+    let (holder, service) = stopping_service(&node.client);
+    holder.signal(Signal::KILL);
+    until("the end of the service", || async { has_ended(service) }, |ended| *ended).await;
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+fn process_1_of_a_container_exits_with_the_code_of_the_signal() {
+    let user: &[&str] = if rustix::process::geteuid().is_root() { &[] } else { &["--map-root-user"] };
+    let launcher = [&["unshare", "--pid", "--fork", "--mount-proc"], user, &["env", "--default-signal"]].concat();
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let out = command(&launcher, &node.client, HOUR, "kill -INT 1; exec sleep 600").output().unwrap();
+    assert_eq!(out.status.code(), Some(130), "{out:?}");
 }
