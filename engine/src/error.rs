@@ -123,6 +123,9 @@ pub enum Error {
         /// The oldest LSN that can be read.
         floor: Lsn,
     },
+    /// A read has met a value that has expired, but not yet by the time of the view's last record.
+    #[error("a key of this read has expired, but that is not committed yet; try again")]
+    Overdue,
     /// The requested LSN has not been applied yet.
     #[error("LSN {asked} is not applied here yet (applied up to {applied}); wait for it or read at a lower LSN")]
     NotApplied {
@@ -225,6 +228,7 @@ impl Error {
             | Error::ReplicaFull { .. }
             | Error::TooManyFiles { .. }
             | Error::Fenced(_)
+            | Error::Overdue
             | Error::Overloaded { .. } => ErrorClass::NotExecuted,
             Error::ConditionFailed(_)
             | Error::Limit(_)

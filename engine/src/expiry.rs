@@ -12,7 +12,8 @@ pub use sweep::IndexSweep;
 use crate::batch::{Batch, Keyspace, LimitError};
 use crate::limits::KEY_BYTES_MAX;
 use crate::store::{Newest, Store, WriteId};
-use crate::tree::Entry;
+use crate::table::from_memory;
+use crate::tree::{Entry, View};
 use crate::value::Value;
 use crate::{Epoch, Lsn, Result};
 
@@ -74,52 +75,83 @@ pub struct Expiry {
     from: Vec<u8>,
     epoch: Epoch,
     scans: u32,
+    /// Whether keys that are not in memory are skipped.
+    is_in_memory: bool,
+    has_skipped: bool,
 }
 
 impl Expiry {
+    /// Creates one that never waits for the disk to read a key. It skips such keys, and those that expired before its first call in
+    /// an epoch. A second `Expiry` must delete them: see [`Expiry::take_skipped`].
+    #[must_use]
+    pub fn in_memory() -> Self {
+        Self { is_in_memory: true, ..Self::default() }
+    }
+
+    /// Whether keys may have been skipped since the last call of this function.
+    pub const fn take_skipped(&mut self) -> bool {
+        std::mem::replace(&mut self.has_skipped, false)
+    }
+
     /// Deletes some of the keys that have expired, in the order of their expiry. Returns the last record written, or `None`
     /// when nothing was due. Call it again when that record is applied.
     ///
     /// # Errors
     /// Those of reading the index, and of [`Store::transact`].
     pub fn delete_due(&mut self, store: &Store, epoch: Epoch, on_expiry: &OnExpiry) -> Result<Option<Lsn>> {
-        if epoch != self.epoch || self.scans == SCANS_PER_PASS {
+        if self.is_in_memory && (epoch != self.epoch || self.from.is_empty()) {
+            // After a restore, the older part of the index may be long, and in a bucket.
+            *self = Self {
+                from: index_key(INDEX, store.view().ts().0, b""),
+                epoch,
+                has_skipped: true,
+                ..Self::in_memory()
+            };
+        }
+        if !self.is_in_memory && (epoch != self.epoch || self.scans == SCANS_PER_PASS) {
             *self = Self { epoch, ..Self::default() };
         }
-        let written = delete_from(store, epoch, &mut self.from, on_expiry)?;
-        self.scans += u32::from(written.is_none());
+        let written = self.delete_next(store, on_expiry)?;
+        self.scans = self.scans.saturating_add(u32::from(written.is_none()));
+        Ok(written)
+    }
+
+    /// Scans the index from the key `from` on, and moves that to where the next scan starts.
+    fn delete_next(&mut self, store: &Store, on_expiry: &OnExpiry) -> Result<Option<Lsn>> {
+        let view = store.view();
+        let now = store.time();
+        let mut reached = index_key(INDEX, now.0.saturating_add(1), b"");
+        // Other kinds of system keys come before the index.
+        let start = self.from.as_slice().max(&[INDEX][..]);
+        let mut due = view.scan(Keyspace::SYSTEM, start.min(&reached), &reached, false);
+        let mut written = None;
+        let mut records = 0;
+        while records < RECORDS {
+            let mut entries = due.by_ref().take(RECORD_ENTRIES).collect::<Result<Vec<_>>>()?;
+            let Some(last) = entries.last().map(|entry| entry.key.clone()) else { break };
+            if self.is_in_memory {
+                self.has_skipped |= entries.extract_if(.., |entry| needs_disk(&view, entry)).count() > 0;
+            }
+            let decide = |newest: &Newest| Ok((delete(newest, &entries, on_expiry)?, ()));
+            if let Some(position) = store.transact(WriteId::default(), self.epoch, decide)?.position {
+                written = Some(position.lsn);
+                records += 1;
+            }
+            if records == RECORDS {
+                reached = last;
+            }
+        }
+        // Scans are slow where many entries were deleted, so the next one starts after them. It must not miss a record that
+        // this view does not have yet. Such a record commits after the view's time, and its values expire later still. Only a
+        // value that expires before it commits can be missed. It is never visible, and the next pass removes it.
+        self.from = reached.min(index_key(INDEX, view.ts().0, b""));
         Ok(written)
     }
 }
 
-/// Scans the index from the key `from` on, and moves that to where the next scan starts.
-fn delete_from(store: &Store, epoch: Epoch, from: &mut Vec<u8>, on_expiry: &OnExpiry) -> Result<Option<Lsn>> {
-    let view = store.view();
-    let now = store.time();
-    let mut reached = index_key(INDEX, now.0.saturating_add(1), b"");
-    // Other kinds of system keys come before the index.
-    let start = from.as_slice().max(&[INDEX][..]);
-    let mut due = view.scan(Keyspace::SYSTEM, start, &reached, false);
-    let mut written = None;
-    let mut records = 0;
-    while records < RECORDS {
-        let entries = due.by_ref().take(RECORD_ENTRIES).collect::<Result<Vec<_>>>()?;
-        let Some(last) = entries.last() else { break };
-        let deleted =
-            store.transact(WriteId::default(), epoch, |newest| Ok((delete(newest, &entries, on_expiry)?, ())))?;
-        if let Some(position) = deleted.position {
-            written = Some(position.lsn);
-            records += 1;
-        }
-        if records == RECORDS {
-            reached.clone_from(&last.key);
-        }
-    }
-    // Scans are slow where many entries were deleted, so the next one starts after them. It must not miss a record that
-    // this view does not have yet. Such a record commits after the view's time, and its values expire later still. Only a
-    // value that expires before it commits can be missed. It is never visible, and the next pass removes it.
-    *from = reached.min(index_key(INDEX, view.ts().0, b""));
-    Ok(written)
+/// Whether reading the key of an index entry would wait for the disk.
+fn needs_disk(view: &View, entry: &Entry) -> bool {
+    from_memory(|| view.changed_after(entry.lsn, Keyspace::USER, &indexed_key(entry)?)).is_err()
 }
 
 /// Returns a batch that deletes index entries and the keys that they name, except keys that were written again.
@@ -156,7 +188,7 @@ mod tests {
     use crate::batch::{Op, ops};
     use crate::clock::Clock;
     use crate::store::{Durability, Identity};
-    use crate::{ClusterId, CommitTs, Env, Options, TimelineId};
+    use crate::{ClusterId, CommitTs, Env, Error, Options, TimelineId};
 
     use super::*;
 
@@ -314,6 +346,39 @@ mod tests {
         assert_eq!(world.deleted_at(6_000), [b""; 0]);
         world.commit();
         assert_eq!(world.deleted_at(6_001), [b"slow"]);
+    }
+
+    #[test]
+    fn a_view_refuses_only_the_values_that_are_overdue() {
+        let world = World::new();
+        world.put(b"a", 9_000);
+        world.put(b"b", 5_000);
+        let view = world.store.view().refusing_expired_by(CommitTs(5_000));
+        assert!(matches!(view.get(Keyspace::USER, b"b"), Err(Error::Overdue)));
+        assert!(view.get(Keyspace::USER, b"a").unwrap().is_some());
+        for reverse in [false, true] {
+            let scan = |end: &[u8]| view.scan(Keyspace::USER, b"", end, reverse).collect::<Result<Vec<_>>>();
+            assert!(matches!(scan(b""), Err(Error::Overdue)));
+            assert_eq!(scan(b"b").unwrap().len(), 1);
+        }
+    }
+
+    #[test]
+    fn no_view_shows_a_value_after_a_transaction_that_found_it_expired_is_final() {
+        let by_get = |newest: &Newest| newest.get(Keyspace::USER, b"k").unwrap().is_some();
+        let by_scan = |newest: &Newest| newest.scan(Keyspace::USER, b"", b"", false).next().is_some();
+        for exists in [by_get as fn(&Newest) -> bool, by_scan] {
+            let world = World::new();
+            world.put(b"k", 5_000);
+            world.clock.0.store(6_000, Ordering::SeqCst);
+            let look =
+                || world.store.transact(WriteId::default(), Epoch(0), |n| Ok((None::<Batch>, exists(n)))).unwrap();
+            let looked = look();
+            assert!(!looked.result && looked.depends_on > world.store.applied().get());
+            assert_eq!(look().depends_on, looked.depends_on, "one record is enough");
+            world.commit();
+            assert_eq!(world.store.view().get(Keyspace::USER, b"k").unwrap(), None);
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 
 use super::pending::WaitPolicy;
-use super::{Store, WriteId, session as sessions};
+use super::{Store, WriteGroup, WriteId, session as sessions};
 use crate::batch::{Batch, Condition, Expect, Keyspace};
 use crate::error::{Error, Result};
 use crate::exec;
@@ -47,11 +47,22 @@ pub struct Transacted<T> {
 pub(super) struct OrderGuard<'a, T> {
     result: T,
     depends_on: Lsn,
+    /// The latest expiry of the values that the function has treated as absent.
+    hidden_expiry: CommitTs,
     /// The end of the log.
     pub(super) last: Position,
     /// The commit timestamp of the next record.
     pub(super) now: CommitTs,
     _order: MutexGuard<'a, ()>,
+}
+
+impl<T> OrderGuard<'_, T> {
+    fn record_time(&self, group: &mut WriteGroup<'_>, time: CommitTs) -> Result<Lsn> {
+        if self.last.ts >= time {
+            return Ok(self.last.lsn);
+        }
+        Ok(group.append_to_reserve(WriteId::default(), &self.last, self.now, &Batch::new())?.lsn)
+    }
 }
 
 impl Newest {
@@ -155,12 +166,29 @@ impl Store {
     ) -> Result<Transacted<T>> {
         let mut group = self.group();
         let decision = self.decide(Some(epoch), decide)?;
-        let (batch, result) = decision.result;
-        let Some(batch) = batch else {
-            return Ok(Transacted { position: None, result, depends_on: decision.depends_on });
+        let Some(batch) = &decision.result.0 else {
+            // Reads show a value until a record after its expiry is applied. They must not contradict this result.
+            let is_ahead = decision.hidden_expiry > self.tree.applied().ts;
+            let expired = if is_ahead { decision.record_time(&mut group, decision.hidden_expiry)? } else { Lsn::ZERO };
+            let depends_on = decision.depends_on.max(expired);
+            return Ok(Transacted { position: None, result: decision.result.1, depends_on });
         };
         let position = group.append_next(id, &decision.last, decision.now, batch.borrow())?;
-        Ok(Transacted { position: Some(position), result, depends_on: position.lsn })
+        Ok(Transacted { position: Some(position), result: decision.result.1, depends_on: position.lsn })
+    }
+
+    /// Returns the LSN of a record that is not older than `time`, which must have passed. If the log has none, appends an empty one.
+    /// Once that record is applied, no view shows a value that has expired by `time`.
+    ///
+    /// # Errors
+    /// As [`Store::append`].
+    pub fn record_time(&self, epoch: Epoch, time: CommitTs) -> Result<Lsn> {
+        let applied = self.tree.applied();
+        if applied.ts >= time {
+            return Ok(applied.lsn);
+        }
+        let mut group = self.group();
+        self.order_if(Some(epoch), &[])?.record_time(&mut group, time)
     }
 
     /// Takes the lock that orders all writes, if the conditions hold. `epoch` is that of a primary.
@@ -176,7 +204,7 @@ impl Store {
         let order = order.unwrap_or_else(|| self.order.lock().unwrap_or_else(PoisonError::into_inner));
         let last = self.check_epoch(epoch)?;
         let now = self.next_ts(&last);
-        Ok(OrderGuard { result: (), depends_on: Lsn::ZERO, last, now, _order: order })
+        Ok(OrderGuard { result: (), depends_on: Lsn::ZERO, hidden_expiry: CommitTs(0), last, now, _order: order })
     }
 
     /// Calls `decide` with the newest state, and keeps the lock that orders all writes.
@@ -188,10 +216,10 @@ impl Store {
         let mut run = |now, wait| {
             // All transactions share the index of pending records, and an overrun would discard it.
             let Some(view) = budget::exempt(|| self.newest(now, wait))? else { return Ok(None) };
-            let newest = Newest { view, depends_on: Cell::default() };
+            let newest = Newest { view: view.noting_expired(), depends_on: Cell::default() };
             let result = decide(&newest)?;
             // The caller repeats a transaction that has exceeded its budget, even if the function has ignored the error.
-            budget::spend(0).map(|()| Some((result, newest.depends_on.get())))
+            budget::spend(0).map(|()| Some((result, newest)))
         };
         let mut held = TransactionReadCache::default();
         let mut attempts = 0;
@@ -205,8 +233,10 @@ impl Store {
             } else {
                 held.without_disk(|| run(now, WaitPolicy::Forbidden)).transpose()?.flatten()
             };
-            if let Some((result, depends_on)) = done {
-                return Ok(OrderGuard { result, depends_on, last, now, _order: order });
+            if let Some((result, newest)) = done {
+                let depends_on = newest.depends_on.get();
+                let hidden_expiry = newest.view.latest_hidden_expiry();
+                return Ok(OrderGuard { result, depends_on, hidden_expiry, last, now, _order: order });
             }
             drop(order);
             if let Err(e) = held.with_disk(|| run(self.time(), WaitPolicy::Allowed)) {

@@ -35,6 +35,7 @@ mod damage;
 #[cfg(feature = "sim")]
 mod decoders;
 mod excerpt;
+mod expiry_filter;
 mod floor;
 mod flush;
 mod flushed_ranges;
@@ -84,6 +85,7 @@ pub use view::{Entry, Found, View};
 
 use compaction::{CompactionState, Sweeper};
 use damage::DamagedTables;
+use expiry_filter::ExpiryFilter;
 use manifest::{EpochStart, HISTORY, LeveledTable, ManifestState, TimelineEvent};
 use manifest_file::Manifest;
 use memtable::{ChunkPool, Memtable, RecordChanges};
@@ -484,7 +486,7 @@ impl Tree {
         read: impl FnOnce(Lsn, &[u8]) -> R,
     ) -> Result<Option<R>> {
         let (version, lsn, ts) = self.published.now();
-        view::look_up(&version, lsn, ts, keyspace, key, read)
+        view::look_up(&version, lsn, &ExpiryFilter::at(ts), keyspace, key, read)
     }
 
     /// Returns a view of the data at an older LSN, or of the newest data for `Lsn::MAX`. Expiry is evaluated as of that

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use crate::error::Result;
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::Lsn;
 use crate::table::budget::BYTES_PER_STEP;
 use crate::table::large_reads::{self, LARGE_BYTES};
 use crate::table::{EntryRef, RangeDelete};
-use crate::value::Value;
 
+use super::expiry_filter::ExpiryFilter;
 use super::merge::MergeCursor;
 use super::version::TreeVersion;
 use super::view::{Entry, View};
@@ -23,7 +23,7 @@ pub struct ScanEntry<'a> {
     pub key: &'a [u8],
     /// LSN of the record that wrote the value, which is the version of the key.
     pub lsn: Lsn,
-    /// The encoded [`Value`].
+    /// The encoded [`Value`](crate::value::Value).
     pub envelope: &'a [u8],
 }
 
@@ -92,7 +92,7 @@ pub struct Scan {
     deleted: Option<RangeDelete>,
     reverse: bool,
     lsn: Lsn,
-    ts: CommitTs,
+    expiry: ExpiryFilter,
     /// The last key that the scan decided on. Keys start with a keyspace byte, so the initial, empty key equals none.
     key: Vec<u8>,
     held: ReverseCandidate,
@@ -111,7 +111,7 @@ impl Scan {
             deleted: None,
             reverse,
             lsn: view.lsn(),
-            ts: view.ts(),
+            expiry: view.expiry().clone(),
             key: Vec::new(),
             held: ReverseCandidate::default(),
             skipped: SkipCounter::default(),
@@ -215,7 +215,7 @@ impl Scan {
             self.key.extend_from_slice(entry.key);
             match entry.value {
                 None => self.skipped.record_waste(&self.merge, &self.version, Lsn::ZERO),
-                Some(envelope) if Value::decode(envelope)?.expired_at(self.ts) => self.skipped.all += 1,
+                Some(envelope) if !self.expiry.shows(entry.key, envelope)? => self.skipped.all += 1,
                 Some(_) => return Ok(true),
             }
         }
@@ -247,7 +247,7 @@ impl Scan {
                 }
                 next = if self.advance()? { self.merge.entry() } else { None };
             }
-            if self.held.put && !Value::decode(&self.held.envelope)?.expired_at(self.ts) {
+            if self.held.put && self.expiry.shows(&self.key, &self.held.envelope)? {
                 // One of the versions is returned.
                 self.skipped.all -= 1;
                 return Ok(true);

@@ -5,14 +5,15 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::filter::key_hash;
 use crate::table::{InternalKey, internal_end, internal_key, internal_prefix_end};
-use crate::value::Value;
 
+use super::expiry_filter::ExpiryFilter;
 use super::memtable::Memtable;
 use super::scan::Scan;
 use super::version::TreeVersion;
@@ -23,7 +24,7 @@ use super::version::TreeVersion;
 pub struct View {
     version: Arc<TreeVersion>,
     lsn: Lsn,
-    ts: CommitTs,
+    expiry: ExpiryFilter,
 }
 
 /// The value of a key.
@@ -31,7 +32,7 @@ pub struct View {
 pub struct Found {
     /// LSN of the record that wrote the value, which is the version of the key.
     pub lsn: Lsn,
-    /// The encoded [`Value`].
+    /// The encoded [`Value`](crate::value::Value).
     pub envelope: Vec<u8>,
 }
 
@@ -42,17 +43,21 @@ pub struct Entry {
     pub key: Vec<u8>,
     /// LSN of the record that wrote the value, which is the version of the key.
     pub lsn: Lsn,
-    /// The encoded [`Value`].
+    /// The encoded [`Value`](crate::value::Value).
     pub envelope: Vec<u8>,
 }
 
 impl View {
     pub(crate) const fn new(version: Arc<TreeVersion>, lsn: Lsn, ts: CommitTs) -> Self {
-        Self { version, lsn, ts }
+        Self { version, lsn, expiry: ExpiryFilter::at(ts) }
     }
 
     pub(super) const fn version(&self) -> &Arc<TreeVersion> {
         &self.version
+    }
+
+    pub(super) const fn expiry(&self) -> &ExpiryFilter {
+        &self.expiry
     }
 
     /// Returns the LSN of the view.
@@ -64,7 +69,7 @@ impl View {
     /// Returns the commit timestamp of the newest record in the view. Keys that expired by then are not visible.
     #[must_use]
     pub const fn ts(&self) -> CommitTs {
-        self.ts
+        self.expiry.ts
     }
 
     /// Returns the same view, but with the values that have expired and that no record has deleted yet.
@@ -74,8 +79,27 @@ impl View {
     }
 
     /// Returns the same view, but without the values that have expired by `now`.
-    pub(crate) fn not_before(self, now: CommitTs) -> Self {
-        Self { ts: self.ts.max(now), ..self }
+    pub(crate) fn not_before(mut self, now: CommitTs) -> Self {
+        self.expiry.ts = self.expiry.ts.max(now);
+        self
+    }
+
+    /// Returns the same view, but its reads fail with `Overdue` instead of returning a value of a user that has expired by `time`.
+    #[must_use]
+    pub const fn refusing_expired_by(mut self, time: CommitTs) -> Self {
+        self.expiry.overdue_at = time;
+        self
+    }
+
+    /// Returns the same view, which also notes what it hides: see [`View::latest_hidden_expiry`].
+    pub(crate) fn noting_expired(mut self) -> Self {
+        self.expiry.latest_hidden = Some(Arc::default());
+        self
+    }
+
+    /// Returns the latest expiry of the users' values that reads have treated as absent since [`View::noting_expired`], or 0.
+    pub(crate) fn latest_hidden_expiry(&self) -> CommitTs {
+        CommitTs(self.expiry.latest_hidden.as_ref().map_or(0, |latest| latest.load(Ordering::Relaxed)))
     }
 
     /// Returns the same view, but also with what is added to its active memtable later. It may see a part of a record.
@@ -104,7 +128,7 @@ impl View {
     /// # Errors
     /// As [`View::get`].
     pub fn get_with<R>(&self, keyspace: Keyspace, key: &[u8], read: impl FnOnce(Lsn, &[u8]) -> R) -> Result<Option<R>> {
-        look_up(&self.version, self.lsn, self.ts, keyspace, key, read)
+        look_up(&self.version, self.lsn, &self.expiry, keyspace, key, read)
     }
 
     /// As [`View::get_with`]. Also returns the LSN of the key's newest change, which may have deleted it, or `Lsn::ZERO` if
@@ -120,7 +144,7 @@ impl View {
             return Ok((self.version.covering(&key, self.lsn), None));
         };
         let Some(envelope) = hit.value() else { return Ok((hit.lsn, None)) };
-        let is_visible = !Value::decode(envelope)?.expired_at(self.ts);
+        let is_visible = self.expiry.shows(&key, envelope)?;
         Ok((hit.lsn, is_visible.then(|| read(hit.lsn, envelope))))
     }
 
@@ -162,20 +186,21 @@ impl View {
 
 impl fmt::Debug for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("View").field("lsn", &self.lsn).field("ts", &self.ts).finish_non_exhaustive()
+        f.debug_struct("View").field("lsn", &self.lsn).field("ts", &self.ts()).finish_non_exhaustive()
     }
 }
 
-/// Reads a key in a version of the tree at an LSN whose commit timestamp is `ts`.
+/// Reads a key in a version of the tree at an LSN.
 pub(super) fn look_up<R>(
     version: &TreeVersion,
     lsn: Lsn,
-    ts: CommitTs,
+    expiry: &ExpiryFilter,
     keyspace: Keyspace,
     key: &[u8],
     read: impl FnOnce(Lsn, &[u8]) -> R,
 ) -> Result<Option<R>> {
-    let Some(hit) = version.get(&InternalKey::new(keyspace, key), lsn)? else { return Ok(None) };
+    let key = InternalKey::new(keyspace, key);
+    let Some(hit) = version.get(&key, lsn)? else { return Ok(None) };
     let Some(envelope) = hit.value() else { return Ok(None) };
-    Ok((!Value::decode(envelope)?.expired_at(ts)).then(|| read(hit.lsn, envelope)))
+    Ok(expiry.shows(&key, envelope)?.then(|| read(hit.lsn, envelope)))
 }

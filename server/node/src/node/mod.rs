@@ -248,7 +248,7 @@ impl<'a> RunningNode<'a> {
     }
 
     /// Starts the work that does not wait for requests.
-    fn start_tasks(&self) -> [JoinHandle<()>; 9] {
+    fn start_tasks(&self) -> [JoinHandle<()>; 11] {
         let Self { node, driver, end, .. } = self;
         let (service, events) = (&node.service, &node.host.events);
         [
@@ -259,6 +259,8 @@ impl<'a> RunningNode<'a> {
             spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
             spawn(events.clone().store(end.clone())),
             spawn(service.clone().delete_expired_keys(end.clone())),
+            spawn(service.clone().delete_expired_keys_on_disk(end.clone())),
+            spawn(service.clone().end_due_leases(end.clone())),
             spawn(service.clone().sweep_indexes(end.clone())),
             spawn(service.clone().drop_history_on_request(end.clone())),
         ]

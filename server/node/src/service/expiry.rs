@@ -1,13 +1,15 @@
 //! The primary deletes the keys that [`mainstay_engine::expiry`] finds due, several times a second. It also sweeps the indexes of
 //! expiry and leases.
+//!
+//! Each of these loops needs a task of its own. They block their task while they read, and no delete may wait for the reads of others.
 
 use std::time::Duration;
 
 use mainstay_engine::batch::Keyspace;
-use mainstay_engine::expiry::{Expiry, INDEX, IndexSweep, index_key, indexed_key};
+use mainstay_engine::expiry::{Expiry, INDEX, IndexSweep, SCANS_PER_PASS, index_key, indexed_key};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn, Result};
-use mainstay_tasks::block_in_place;
+use mainstay_tasks::{block_in_place, periodic};
 use tokio_util::sync::CancellationToken;
 
 use super::stamps::mark_expired;
@@ -18,20 +20,38 @@ use super::{RoleChecks, Service};
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Service {
-    /// Deletes expired keys and the keys of leases that have ended, whenever this node is the primary, until `end` is canceled.
+    /// Deletes the expired keys that are in memory whenever this node is the primary, until `end` is canceled.
     pub async fn delete_expired_keys(self, end: CancellationToken) {
-        tokio::select! {
-            () = end.cancelled() => {}
-            () = self.scan_index() => {}
-            () = self.end_due_leases() => {}
+        let mut expiry = Expiry::in_memory();
+        let mut failures = 0;
+        while end.run_until_cancelled(periodic::wait(SCAN_INTERVAL)).await.is_some() {
+            self.delete_due(&mut expiry, &mut failures, &end).await;
+            if expiry.take_skipped() {
+                self.due_on_disk.notify_one();
+            }
         }
     }
 
-    /// Removes stale entries from the indexes whenever this node is the primary, until `end` is canceled. It may wait long for the
-    /// disk, so it must not share a task with [`Self::delete_expired_keys`].
+    /// Deletes the keys that [`Self::delete_expired_keys`] has skipped, until `end` is canceled.
+    pub async fn delete_expired_keys_on_disk(self, end: CancellationToken) {
+        let mut expiry = Expiry::default();
+        let mut failures = 0;
+        loop {
+            tokio::select! {
+                biased;
+                () = end.cancelled() => return,
+                () = periodic::wait(SCAN_INTERVAL * SCANS_PER_PASS) => expiry = Expiry::default(),
+                () = periodic::wait(SCAN_INTERVAL), if failures > 0 => {}
+                () = self.due_on_disk.notified() => {}
+            }
+            self.delete_due(&mut expiry, &mut failures, &end).await;
+        }
+    }
+
+    /// Removes stale entries from the indexes whenever this node is the primary, until `end` is canceled.
     pub async fn sweep_indexes(self, end: CancellationToken) {
         let mut sweeps = [SystemKey::Expiry, SystemKey::LeaseKey].map(|kind| IndexSweep::new(kind as u8));
-        while end.run_until_cancelled(mainstay_tasks::periodic::wait(SCAN_INTERVAL)).await.is_some() {
+        while end.run_until_cancelled(periodic::wait(SCAN_INTERVAL)).await.is_some() {
             let Ok((store, epoch, _)) = self.driver.require_primary() else { continue };
             tokio::select! {
                 biased;
@@ -78,21 +98,20 @@ impl Service {
         Ok(count)
     }
 
-    async fn scan_index(&self) {
-        let mut expiry = Expiry::default();
-        let mut failures = 0u32;
-        loop {
-            mainstay_tasks::periodic::wait(SCAN_INTERVAL).await;
-            let Ok((store, epoch, _)) = self.driver.require_primary() else { continue };
-            let deleted = tokio::select! {
-                deleted = delete_all_due(store, epoch, &mut expiry) => deleted,
+    /// Deletes what is due if this node is the primary. `failures` counts the calls in a row that have failed.
+    async fn delete_due(&self, expiry: &mut Expiry, failures: &mut u32, end: &CancellationToken) {
+        let deleted = match self.driver.require_primary() {
+            Ok((store, epoch, _)) => tokio::select! {
+                deleted = delete_all_due(store, epoch, expiry) => deleted,
                 () = self.driver.until_role_ends(epoch) => Ok(()),
-            };
-            failures = if deleted.is_ok() { 0 } else { failures.saturating_add(1) };
-            // A single failure is normal when another node becomes the primary.
-            if let (Err(e), 2) = (deleted, failures) {
-                tracing::warn!(error = %e, "cannot delete expired keys; trying again until it succeeds");
-            }
+                () = end.cancelled() => Ok(()),
+            },
+            Err(_) => Ok(()),
+        };
+        *failures = if deleted.is_ok() { 0 } else { failures.saturating_add(1) };
+        // A single failure is normal when another node becomes the primary.
+        if let (Err(e), 2) = (deleted, failures) {
+            tracing::warn!(error = %e, "cannot delete expired keys; trying again until it succeeds");
         }
     }
 }
@@ -105,4 +124,66 @@ async fn delete_all_due(store: &Store, epoch: Epoch, expiry: &mut Expiry) -> Res
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstay_engine::tree::View;
+
+    use super::*;
+    use crate::service::testing::{HOT, TestService, soon, until_held};
+    use crate::service::{Operation, ReadOptions};
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    async fn until_deleted(store: &Store, key: &str) {
+        let is_stored = |view: &View| view.with_expired().get(Keyspace::USER, key.as_bytes()).unwrap().is_some();
+        let mut view = store.view();
+        while is_stored(&view) {
+            soon(key, store.applied().reached(view.lsn().next())).await.unwrap();
+            view = store.view();
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn leases_and_keys_in_memory_end_while_others_wait_for_the_disk() {
+        let node = TestService::start().await;
+        let service = &node.service;
+        let store = node.driver.store().unwrap();
+        let cold_lease = service.ensure_lease(0, Duration::from_secs(1), None).await.unwrap().id;
+        let renewed = service.ensure_lease(0, HOUR, None).await.unwrap().id;
+        let cold_keys = ["a/expiring", "a/leased/1", "a/leased/2"];
+        let puts = [
+            Operation::Put(cold_keys[0].as_bytes(), &[7; 300], Some(HOUR)),
+            Operation::PutLeased(cold_keys[1].as_bytes(), &[7; 300], cold_lease),
+            Operation::PutLeased(cold_keys[2].as_bytes(), &[7; 300], cold_lease),
+        ];
+        node.write(puts).await.unwrap().unwrap();
+        store.tree().flush_all().unwrap();
+        let lock = service.ensure_lease(0, Duration::from_secs(1), None).await.unwrap().id;
+        let puts = [Operation::PutLeased(b"lock", b"", lock), Operation::Put(HOT.as_bytes(), b"", Some(HOUR))];
+        node.write(puts).await.unwrap().unwrap();
+        // This loads what the work needs, except for the blocks of the cold keys.
+        service.get(&["a/leased/0"], ReadOptions::default()).await.unwrap();
+        for entry in store.view().scan(Keyspace::SYSTEM, b"", b"", false) {
+            store.get(Keyspace::SYSTEM, &entry.unwrap().key).unwrap();
+        }
+
+        let stall = node.fs.stall_reads();
+        node.skip_time(2 * HOUR);
+        let end = CancellationToken::new();
+        let _stop = end.clone().drop_guard();
+        tokio::spawn(service.clone().delete_expired_keys(end.clone()));
+        tokio::spawn(service.clone().delete_expired_keys_on_disk(end.clone()));
+        tokio::spawn(service.clone().end_due_leases(end));
+        // The keys of a lease are read side by side.
+        until_held(&stall, cold_keys.len()).await;
+        until_deleted(store, "lock").await;
+        until_deleted(store, HOT).await;
+        soon("a renewal", service.keep_lease_alive(renewed)).await.unwrap();
+        drop(stall);
+        for key in cold_keys {
+            until_deleted(store, key).await;
+        }
+    }
 }

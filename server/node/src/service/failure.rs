@@ -48,6 +48,8 @@ pub struct Failure {
     pub current: Option<Box<CurrentValue>>,
     /// With `BadRequest`: whether the session of a write has used its sequence number for something else.
     pub is_idempotency_conflict: bool,
+    /// With `NotReady`: whether a read has met an expired value, and has not waited yet until that is committed.
+    pub is_overdue: bool,
 }
 
 /// The committed state of a key after a write was rejected because of it.
@@ -73,6 +75,7 @@ impl Failure {
             epoch: 0,
             current: None,
             is_idempotency_conflict: false,
+            is_overdue: false,
         }
     }
 
@@ -133,6 +136,7 @@ impl From<Error> for Failure {
                 );
                 return Self::new(Code::LogGone, RetryClass::NeverRetry, text);
             }
+            Error::Overdue => return Self { is_overdue: true, ..Self::not_ready(e.to_string()) },
             Error::HistoryGone { .. } => (Code::HistoryGone, RetryClass::NeverRetry),
             Error::Corruption { .. } => (Code::Corruption, RetryClass::NeverRetry),
             _ => (Code::Stopped, RetryClass::Indeterminate),

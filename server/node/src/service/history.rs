@@ -76,7 +76,7 @@ impl Service {
         let trace = self.trace(Kind::History, origin, [OperationKeys::Range(start, end)].into_iter().collect());
         let _timer = trace.timer();
         let result = async {
-            let (view, _) = self.view(ReadOptions::default()).await?;
+            let (view, _) = self.committed_view(ReadOptions::default(), None).await?;
             self.reply_budget.until_few().await;
             let found = block_in_place(|| self.large_reads.run(|| read(&view, start, end, query, &trace)));
             found.map_err(|e| self.read_failed(e))

@@ -44,7 +44,7 @@ pub use lease::{
 };
 pub use mainstay_backup::author::is_client_write;
 pub use mainstay_engine::batch::prefix_end;
-pub(crate) use read::{DISK_READS_MAX, not_arrived};
+pub(crate) use read::{DISK_READS_MAX, MaybeOverdue, not_arrived};
 pub use read::{Entry, EntryArena, ReadOptions, ScanRange};
 pub(crate) use role::RoleChecks;
 pub use watch::{ChangeOperation, RecordChange};
@@ -92,6 +92,10 @@ pub struct ServiceParts {
     leases: Arc<lease::LeaseTimers>,
     scans: Arc<Semaphore>,
     read_threads: read::ReadThreadPermits,
+    /// A lease could end while its renewal waits for one of the other threads.
+    renewal_threads: read::ReadThreadPermits,
+    /// Is notified when keys are due whose deletes must read the disk.
+    due_on_disk: Notify,
     /// Every long read runs within these permits.
     pub(crate) large_reads: LargeReads,
     fetch_pool: write::FetchPool,
@@ -125,6 +129,8 @@ impl Service {
             leases: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             read_threads: read::ReadThreadPermits::new(LONG_READS_MAX),
+            renewal_threads: read::ReadThreadPermits::new(0),
+            due_on_disk: Notify::new(),
             large_reads: LargeReads::new((memory_limit / MEMORY_PER_LARGE_READ).max(2)),
             fetch_pool: write::FetchPool::default(),
             arrivals: IncompleteRequests::new(memory_limit),

@@ -7,7 +7,7 @@ use mainstay_engine::batch::Batch;
 use mainstay_engine::fs::sim::{SimFs, Stall};
 use mainstay_engine::store::Workers;
 use mainstay_engine::watermark::Watermark;
-use mainstay_engine::{Env, Options};
+use mainstay_engine::{CommitTs, Env, Options};
 use mainstay_replication::core::{CoreOptions, Envelope};
 use mainstay_replication::driver::{
     Ack, CheckpointPart, CheckpointRequest, Driver, DriverSettings, Hello, PrimaryMessage, RoleName, SenderInfo,
@@ -163,6 +163,12 @@ impl TestService {
         operations.into_iter().for_each(|operation| write.add(operation, self.service.now()).unwrap());
         let service = self.service.clone();
         tokio::spawn(async move { service.write(write).await })
+    }
+
+    /// Steps the clock of the cluster forward.
+    pub(crate) fn skip_time(&self, skipped: Duration) {
+        let store = self.driver.store().unwrap();
+        store.set_time(CommitTs(store.time().0 + skipped.as_micros() as u64));
     }
 
     async fn put(&self, keys: Vec<String>) {

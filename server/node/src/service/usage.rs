@@ -43,7 +43,7 @@ impl Service {
                 "this node is a witness, which stores no keys",
             ));
         }
-        let ((view, _), store) = (self.view(at).await?, Arc::clone(self.driver.require_store()?));
+        let ((view, _), store) = (self.committed_view(at, None).await?, Arc::clone(self.driver.require_store()?));
         let limit = if limit == 0 { LIMIT } else { LIMIT_MAX.min(limit as usize) };
         let read = move |service: &Self| {
             let began = Instant::now();

@@ -5,7 +5,7 @@ use mainstay_engine::codec::Malformed;
 use tonic::{Code as Grpc, Status};
 
 use super::large::READ_AT;
-use crate::service::{Code, Failure, RetryClass};
+use crate::service::{Code, Failure, MaybeOverdue, RetryClass};
 
 /// After exactly this text, etcd's Go client sends even a write again, to its next endpoint. So a node must use it only for
 /// requests that were not executed \[I1\].
@@ -49,6 +49,12 @@ macro_rules! errors {
             }
         }
     };
+}
+
+impl MaybeOverdue for Error {
+    fn is_overdue(&self) -> bool {
+        matches!(self, Self::Failed(failure) if failure.is_overdue)
+    }
 }
 
 errors! {

@@ -159,8 +159,9 @@ impl EtcdApi {
         let span = KeySpan::new(&request.key, &request.range_end);
         caller.authorize(Action::Read, span.keys())?;
         let at = ReadOptions { stale: request.serializable, ..ReadOptions::default() };
+        let is_for_primary = !at.stale && delivery == DeliveryMode::CaughtUp;
         let (mut view, _) =
-            self.service().view(ReadOptions { stale: at.stale || delivery == DeliveryMode::CaughtUp, ..at }).await?;
+            self.service().view(ReadOptions { stale: at.stale || is_for_primary, is_for_primary, ..at }).await?;
         let newest = view.lsn();
         if request.revision > revision(newest) {
             return Err(Error::FutureRevision);
@@ -204,6 +205,17 @@ impl EtcdApi {
 
     /// Executes `Range`. The response is empty if there is a large one.
     pub(super) async fn answer_range(
+        &self,
+        caller: &Caller,
+        request: RangeRequest,
+        delivery: DeliveryMode,
+        trace: &Arc<RequestTrace>,
+    ) -> Result<(RangeResponse, Option<LargeResponse>), Error> {
+        let read = || self.answer_range_once(caller, request.clone(), delivery, trace);
+        self.service().past_overdue(ReadOptions::default(), read).await
+    }
+
+    async fn answer_range_once(
         &self,
         caller: &Caller,
         request: RangeRequest,

@@ -44,7 +44,8 @@ pub(super) async fn scan(
     let mut query = QueryParameters::new(&uri, &PARAMETERS)?;
     let range = range(&query)?;
     caller.authorize(Action::Read, [KeyScope::Range(&range.start, &range.end)])?;
-    let page = page(&node, &caller, &range, query.read_at()?).await?;
+    let at = query.read_at()?;
+    let page = node.service.past_overdue(at, || page(&node, &caller, &range, at)).await?;
     let answers = node.service.answers();
     if page.bytes > ReplyBudget::SMALL {
         answers.until_few().await;

@@ -17,7 +17,7 @@ use crate::protocols::forward::{ForwardableProtocol, Forwarder, RequestEffect};
 use crate::service::{Code, RetryClass};
 
 /// A client asks for forwarding with this header.
-const HEADER: &str = "mainstay-forward";
+pub(super) const HEADER: &str = "mainstay-forward";
 
 pub(crate) const PROTOCOL: ForwardableProtocol = ForwardableProtocol {
     name: "native",

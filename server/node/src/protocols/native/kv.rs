@@ -75,7 +75,7 @@ fn read_at(consistency: i32, at_lsn: u64, max_lag_ms: u64, settled: bool) -> Res
     if stale && settled {
         return Err(Failure::bad("a stale read cannot wait for the outcome of all writes; read from the primary"));
     }
-    Ok(ReadOptions { stale, max_lag, settled, lsn: (at_lsn != 0).then_some(Lsn(at_lsn)), time: None })
+    Ok(ReadOptions { stale, max_lag, settled, lsn: (at_lsn != 0).then_some(Lsn(at_lsn)), ..ReadOptions::default() })
 }
 
 fn lease(l: Lease) -> Response<v1::Lease> {
@@ -291,6 +291,8 @@ impl Kv for KvApi {
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Answer<Self::ScanStream> {
         let caller = caller(&request)?;
+        // A relay forwards no streams, so its client sends it a stale scan instead of a fresh one.
+        let is_for_primary = request.metadata().contains_key(super::forward::HEADER);
         let r = request.into_inner();
         let origin = caller.request_sender();
         let start = r.start.clone();
@@ -305,7 +307,8 @@ impl Kv for KvApi {
             reverse: r.reverse,
             keys_only: r.keys_only,
         };
-        let (pages, lsn) = self.service.scan(origin, range, at).await.map_err(status)?;
+        let (pages, lsn) =
+            self.service.scan(origin, range, ReadOptions { is_for_primary, ..at }).await.map_err(status)?;
         let pages = ReceiverStream::new(pages).map(move |page| {
             check()?;
             let entries = page.map_err(status)?.into_iter().map(key_value).collect();

@@ -3,6 +3,7 @@
 //! The store has the leases and an index of their keys. Only the primary's memory says when they end, so keeping a lease
 //! alive writes nothing, and every lease has its full time to live again after a failover.
 
+mod ending;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -12,17 +13,15 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use mainstay_engine::batch::Batch;
-use mainstay_engine::expiry::SCANS_PER_PASS;
-use mainstay_engine::store::{Newest, Store, WriteId};
+use mainstay_engine::store::Newest;
 use mainstay_engine::tree::View;
 use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_tasks::block_in_place;
 
-use super::expiry::SCAN_INTERVAL;
+use super::read::ON_WORKER;
 use super::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, Service, TransactionResult};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
-use crate::service::RoleChecks;
 use stored::Grant;
 pub(super) use stored::{attach, attachment, drop_replaced_entries, put};
 pub use stored::{detach, exists};
@@ -37,8 +36,6 @@ const NATIVE_TTL_MAX: Duration = Duration::from_secs(86_400);
 pub const LEASE_TTL_MAX: Duration = Duration::from_secs(9_000_000_000);
 /// Time in which a new lease must be written.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of leases that the primary ends before it waits for their records to commit.
-const ENDS_AT_ONCE: usize = 64;
 
 /// The user who has created a lease, as a hash of its name, if that user is limited to prefixes.
 pub type LeaseOwner = Option<NonZeroU64>;
@@ -88,7 +85,7 @@ impl Service {
     /// Returns a fresh view of the leases. Their changes are acknowledged only when they are committed. So in mode `async`, this does
     /// not wait for replicas that are behind, which could take longer than a lease lives.
     async fn lease_view(&self) -> Result<(View, Epoch), Failure> {
-        self.view_for(ReadOptions::default(), Some(&[])).await
+        self.committed_view(ReadOptions::default(), Some(&[])).await
     }
 
     /// Creates a lease, with a random ID if `id` is 0. The result is `None` if the ID is in use.
@@ -163,27 +160,40 @@ impl Service {
     pub async fn renew_lease(&self, id: u64) -> Result<TransactionResult<Option<Lease>>, Failure> {
         // Make sure that no other primary can have ended the lease.
         let (view, epoch) = self.lease_view().await?;
-        let renewed = self.with_timer(epoch, id, |ttl, timer| {
-            *timer.ends.as_mut()? = self.driver.now() + ttl;
-            Some(Lease { id, ttl })
-        })?;
+        let renewed = self
+            .with_timer(epoch, id, |ttl, timer| {
+                *timer.ends.as_mut()? = self.driver.now() + ttl;
+                Some(Lease { id, ttl })
+            })
+            .await?;
         Ok(TransactionResult { result: renewed.flatten(), lsn: view.lsn(), epoch })
     }
 
     /// Calls `with` with the time to live and the timer of a lease, if it exists.
-    fn with_timer<T>(
+    async fn with_timer<T>(
         &self,
         epoch: Epoch,
         id: u64,
         with: impl FnOnce(Duration, &mut LeaseTimer) -> T,
     ) -> Result<Option<T>, Failure> {
-        // Read the store while holding the lock. Otherwise the lease could end in between.
-        let mut timers = self.timers(epoch)?;
-        let found = stored::find(&self.driver.require_store()?.view(), id).map_err(|e| self.read_failed(e))?;
-        let now = self.driver.now();
-        Ok(found.map(|(granted, Grant { ttl, owner })| {
-            with(ttl, timers.get_or_start(id, LeaseTimer { granted, ends: Some(now + ttl), owner }))
-        }))
+        // The timers are not locked during a read, because all leases would wait for the disk.
+        let Some((granted, Grant { ttl, owner })) = self.find_lease(id).await? else { return Ok(None) };
+        let timer = LeaseTimer { granted, ends: Some(self.driver.now() + ttl), owner };
+        let result = with(ttl, self.timers(epoch)?.get_or_start(id, timer));
+        // The lease may have ended in between. A timer that has just started for it ends nothing.
+        let still_exists = self.find_lease(id).await?.is_some_and(|(lsn, _)| lsn == granted);
+        Ok(still_exists.then_some(result))
+    }
+
+    /// Returns a lease that has not ended, and the LSN of its grant.
+    async fn find_lease(&self, id: u64) -> Result<Option<(Lsn, Grant)>, Failure> {
+        let view = self.local_view()?;
+        let find = || stored::find(&view, id).map_err(|e| self.read_failed(e));
+        if let Ok(found) = ON_WORKER.run(find) {
+            return found;
+        }
+        let _thread = self.renewal_threads.short(0).await;
+        block_in_place(find)
     }
 
     /// Describes a lease. The result is `None` if it has ended.
@@ -195,12 +205,17 @@ impl Service {
         id: u64,
         with_keys: bool,
     ) -> Result<TransactionResult<Option<LeaseState>>, Failure> {
-        let (view, epoch) =
-            if with_keys { self.view(ReadOptions::default()).await? } else { self.lease_view().await? };
-        let mut state = self.with_timer(epoch, id, |ttl, timer| {
-            let remaining = timer.ends.unwrap_or_default().saturating_sub(self.driver.now());
-            LeaseState { ttl, remaining, keys: Vec::new() }
-        })?;
+        let (view, epoch) = if with_keys {
+            self.committed_view(ReadOptions::default(), None).await?
+        } else {
+            self.lease_view().await?
+        };
+        let mut state = self
+            .with_timer(epoch, id, |ttl, timer| {
+                let remaining = timer.ends.unwrap_or_default().saturating_sub(self.driver.now());
+                LeaseState { ttl, remaining, keys: Vec::new() }
+            })
+            .await?;
         if let Some(state) = state.as_mut().filter(|_| with_keys) {
             let mut bytes = 0;
             let counted = |key: Result<Vec<u8>, Error>| {
@@ -297,81 +312,5 @@ impl Service {
             timers.remove(id, ended);
         }
         Ok(TransactionResult { result, lsn, epoch })
-    }
-
-    /// Ends leases that were not kept alive, whenever this node is the primary.
-    pub(super) async fn end_due_leases(&self) {
-        let mut loaded = Epoch(0);
-        let mut scans = 0u32;
-        let mut failures = 0u32;
-        loop {
-            mainstay_tasks::periodic::wait(SCAN_INTERVAL).await;
-            let Ok((store, epoch, start)) = self.driver.require_primary() else { continue };
-            if store.applied().get() < start {
-                // The store may not have all leases yet.
-                continue;
-            }
-            scans = scans.wrapping_add(1);
-            let scan = async {
-                // Repeat this from time to time to find leases whose grant was not acknowledged.
-                if epoch != loaded || scans.is_multiple_of(SCANS_PER_PASS) {
-                    block_in_place(|| self.start_timers(store, epoch))?;
-                    loaded = epoch;
-                }
-                self.end_due(store, epoch).await
-            };
-            let ended = tokio::select! {
-                ended = scan => ended,
-                () = self.driver.until_role_ends(epoch) => Ok(()),
-            };
-            failures = if ended.is_ok() { 0 } else { failures.saturating_add(1) };
-            // A single failure is normal when another node becomes the primary.
-            if let (Err(e), 2) = (ended, failures) {
-                tracing::warn!(error = %e, "cannot end leases; trying again until it succeeds");
-            }
-        }
-    }
-
-    /// Gives each lease in the store that has no timer its full time to live.
-    fn start_timers(&self, store: &Store, epoch: Epoch) -> Result<(), Failure> {
-        for lease in stored::all(&store.view()) {
-            let (id, granted, grant) = lease?;
-            let (ends, owner) = (grant.map(|g| self.driver.now() + g.ttl), grant.and_then(|g| g.owner));
-            self.timers(epoch)?.get_or_start(id, LeaseTimer { granted, ends, owner });
-        }
-        Ok(())
-    }
-
-    /// Ends the leases that are due. They take turns, so one with many keys does not delay others.
-    async fn end_due(&self, store: &Store, epoch: Epoch) -> Result<(), Failure> {
-        while self.end_due_once(store, epoch).await? {}
-        Ok(())
-    }
-
-    /// Writes one record for each lease that is due, and returns whether one of them needs another. A lease with a key that cannot
-    /// be read stays due, and its error is returned when the others are done.
-    async fn end_due_once(&self, store: &Store, epoch: Epoch) -> Result<bool, Failure> {
-        let due = self.timers(epoch)?.due(self.driver.now());
-        let end = |&(id, granted): &(u64, Lsn)| {
-            let end = |newest: &Newest, batch: &mut Batch| Ok(stored::end(newest.view(), batch, id, granted)?);
-            self.decide_and_append(store, epoch, WriteId::default(), end)
-        };
-        let (mut outcome, mut has_more) = (Ok(false), false);
-        for leases in due.chunks(ENDS_AT_ONCE) {
-            let ended: Vec<_> = block_in_place(|| leases.iter().map(end).collect());
-            let last = ended.iter().flatten().map(|done| done.depends_on).max().unwrap_or_default();
-            if store.applied().reached(last).await.is_err() {
-                // The store is closing.
-                return outcome;
-            }
-            for ((id, granted), ended) in leases.iter().zip(ended) {
-                match ended.and_then(|done| done.result) {
-                    Ok(true) => self.timers(epoch)?.remove(*id, *granted),
-                    Ok(false) => has_more = true,
-                    Err(failure) => outcome = Err(failure),
-                }
-            }
-        }
-        if has_more { Ok(true) } else { outcome }
     }
 }

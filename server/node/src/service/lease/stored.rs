@@ -170,6 +170,29 @@ pub(super) fn keys(view: &View, id: u64) -> impl Iterator<Item = Result<Vec<u8>,
     entries.filter_map(move |entry| entry.and_then(|entry| attached_key(view, id, &entry)).transpose())
 }
 
+/// Returns the keys that the next record of [`end`] has to read. It reads only the index.
+pub(super) fn next_keys_to_end(view: &View, id: u64) -> Result<Vec<Vec<u8>>, Error> {
+    let index = lease_key(KEYS, id);
+    let start = continuation(view, id)?.unwrap_or_else(|| index.clone());
+    let mut keys = Vec::new();
+    let mut bytes = 0;
+    for entry in view.scan(Keyspace::SYSTEM, &start, &prefix_end(&index), false).take(RECORD_KEYS) {
+        let key = indexed_key(&entry?)?;
+        bytes += key.len();
+        keys.push(key);
+        if bytes >= RECORD_BYTES {
+            break;
+        }
+    }
+    Ok(keys)
+}
+
+/// Returns the index key at which the deletion continues, if a lease has ended with keys left.
+fn continuation(view: &View, id: u64) -> Result<Option<Vec<u8>>, Error> {
+    let Some(note) = view.get(Keyspace::SYSTEM, &lease_key(ENDED, id))? else { return Ok(None) };
+    Ok(Some(lease_key(KEYS, id).max(Value::decode(&note.envelope)?.data.to_vec())))
+}
+
 /// Ends a lease unless it was granted after `up_to`, or continues to delete its keys. Returns whether nothing is left to do.
 pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result<bool, Error> {
     let index = lease_key(KEYS, id);
@@ -177,8 +200,8 @@ pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result
     let mut start = index.clone();
     if find(view, id)?.is_some_and(|(granted, _)| granted <= up_to) {
         batch.delete_in(Keyspace::SYSTEM, &lease_key(LIVE, id))?;
-    } else if let Some(found) = view.get(Keyspace::SYSTEM, &note)? {
-        start = start.max(Value::decode(&found.envelope)?.data.to_vec());
+    } else if let Some(next) = continuation(view, id)? {
+        start = next;
         batch.delete_in(Keyspace::SYSTEM, &note)?;
     } else {
         return Ok(true);

@@ -12,13 +12,13 @@ use mainstay_engine::clock::SimClock;
 use mainstay_engine::expiry::{Expiry, IndexSweep};
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::rng::{Rng, SeededRng};
-use mainstay_engine::store::Identity;
+use mainstay_engine::store::{Identity, Store, WriteId};
 use mainstay_engine::{CommitTs, Env, Options};
 
 use super::*;
 use crate::service::system_keys::SystemKey;
 use crate::service::testing::TestService;
-use crate::service::{Ack, Operation, Write, deadline};
+use crate::service::{Ack, Operation, RoleChecks, Write, deadline};
 
 const INDEXES: [u8; 2] = [SystemKey::Expiry as u8, SystemKey::LeaseKey as u8];
 const KEYS: u64 = 6;
@@ -239,8 +239,7 @@ async fn a_lease_that_needs_several_records_ends_without_a_pause() {
         node.write(keys.iter().map(|key| Operation::PutLeased(key.as_bytes(), b"", id))).await.unwrap().unwrap();
     }
     let (store, epoch, _) = node.driver.require_primary().unwrap();
-    node.service.with_timer(epoch, id, |_, timer| timer.ends = None).unwrap();
-    node.service.end_due(store, epoch).await.unwrap();
+    ending::LeaseEnder::new(&node.service, store, epoch).end((id, Lsn::MAX)).await.unwrap();
     assert_eq!(store.view().scan_prefix(Keyspace::USER, b"leased/", false).count(), 0);
 }
 

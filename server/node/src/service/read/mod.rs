@@ -5,6 +5,7 @@
 
 mod acknowledged;
 mod disk;
+mod overdue;
 mod pages;
 mod whole;
 
@@ -30,12 +31,15 @@ use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 pub(crate) use disk::DISK_READS_MAX;
 pub(super) use disk::{ON_WORKER, ReadThreadPermits, SHORT};
+pub(crate) use overdue::MaybeOverdue;
 
 /// The consistency and the position of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadOptions {
     /// Read what this node has applied, even if it is not the primary.
     pub stale: bool,
+    /// With `stale`: the read stands in for a fresh one, at an LSN that the primary has just confirmed.
+    pub is_for_primary: bool,
     /// Reject a stale read if the data may be older than this.
     pub max_lag: Option<Duration>,
     /// First wait until the outcome of all writes that have reached this node is known. Without this, a write with an unknown
@@ -123,7 +127,7 @@ fn entry(
 }
 
 impl Service {
-    /// Returns a view for reads, and the current epoch.
+    /// Returns a view for reads, and the current epoch. Its reads can meet an overdue value: see `overdue.rs`.
     ///
     /// # Errors
     /// This node cannot serve the read.
@@ -137,6 +141,16 @@ impl Service {
     /// # Errors
     /// This node cannot serve the read.
     pub async fn view_for(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
+        let (view, epoch) = self.committed_view(at, keys).await?;
+        Ok((self.refusing_overdue(view, at), epoch))
+    }
+
+    /// [`Service::view_for`] for requests that return no current values. They need not wait for the expiry of one.
+    pub(super) async fn committed_view(
+        &self,
+        at: ReadOptions,
+        keys: Option<&[&[u8]]>,
+    ) -> Result<(View, Epoch), Failure> {
         let (view, epoch) = self.confirmed_view(at, keys).await?;
         self.stamps.check_joined(|| view.clone())?;
         Ok((view, epoch))
@@ -283,8 +297,11 @@ impl Service {
     /// This node cannot serve the read, or reading the data failed.
     pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadOptions) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
         let only = self.lists_keys().then(|| keys.iter().map(AsRef::as_ref).collect::<Vec<_>>());
-        let (view, epoch) = self.view_for(at, only.as_deref()).await?;
-        Ok((self.get_in(&view, at, keys).await?, view.lsn(), epoch))
+        let read = || async {
+            let (view, epoch) = self.view_for(at, only.as_deref()).await?;
+            Ok((self.get_in(&view, at, keys).await?, view.lsn(), epoch))
+        };
+        self.past_overdue(at, read).await
     }
 
     /// Reads several keys in a view. Waits for the disk and for memory if it has to.
@@ -392,7 +409,7 @@ impl Service {
         let service = self.clone();
         spawn_blocking(move || {
             let _permit = permit;
-            let result = pages::scan_into(&service, &view, &range, &trace, &tx);
+            let result = pages::scan_into(&service, &view, &range, at, &trace, &tx);
             trace.end(result.as_ref().err().map(|f| f.code));
             // The metrics have the scan before its client sees its end.
             drop(trace);

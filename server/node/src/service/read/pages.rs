@@ -10,7 +10,7 @@ use mainstay_engine::tree::{Scan, View};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::{Entry, EntryArena, ScanRange, entry};
+use super::{Entry, EntryArena, ReadOptions, ScanRange, entry};
 use crate::service::traffic::RequestTrace;
 use crate::service::{Failure, Service};
 
@@ -68,6 +68,7 @@ pub(super) fn scan_into(
     service: &Service,
     view: &View,
     range: &ScanRange,
+    at: ReadOptions,
     trace: &RequestTrace,
     pages: &mpsc::Sender<Page>,
 ) -> Result<(), Failure> {
@@ -76,6 +77,7 @@ pub(super) fn scan_into(
     let mut reader =
         PageReader { service, scan, keys_only: range.keys_only, left: limit, arena: EntryArena::default() };
     let send = |page| wait_for_room(pages, PAGE_TIMEOUT).map(|room| _ = room.map(|room| room.send(Ok(page))));
+    let mut is_pinned = at.lsn.is_some();
     let mut end = PageEnd::Size;
     while end != PageEnd::EndOfScan && !pages.is_closed() {
         // A small page is read while the client takes the one before it, but a large one only afterward.
@@ -89,13 +91,19 @@ pub(super) fn scan_into(
             PageEnd::LargeEntry
         } else {
             let _timer = trace.timer();
-            service.large_reads.run(|| reader.fill(&mut page).inspect(|_| reader.scan.pause()))?
+            let filled = service.large_reads.run(|| reader.fill(&mut page).inspect(|_| reader.scan.pause()));
+            if filled.as_ref().is_err_and(|failure| failure.is_overdue) {
+                // The client has to repeat the scan. After a page, it would do that at the same LSN.
+                Handle::current().block_on(service.until_read_may_restart(is_pinned))?;
+            }
+            filled?
         };
         trace.examined(reader.scan.passed_over() - passed_over + page.len() as u64);
         trace.returned_page(page.len(), page.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
         // The client needs the position of the scan, also if it finds nothing.
         if !page.is_empty() || reader.left == limit {
             send(page)?;
+            is_pinned = true;
         }
     }
     Ok(())
@@ -139,9 +147,9 @@ mod tests {
 
     use super::*;
     use crate::metrics::RequestKind;
+    use crate::service::Operation;
     use crate::service::testing::{COLD_KEYS, TestService, soon, until_held};
     use crate::service::traffic::RequestSender;
-    use crate::service::{Operation, ReadOptions};
 
     #[tokio::test]
     async fn a_scan_ends_if_its_client_takes_no_pages() {

@@ -4,18 +4,19 @@
 //! a range, it runs on a thread. An attempt that has exceeded its budget has appended nothing, so repeating it is safe.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::table::{Overrun, Prefetch, ReadBudget};
 use mainstay_engine::tree::View;
-use mainstay_tasks::{block_in_place, spawn_blocking};
+use mainstay_tasks::{block_in_place, blocking, spawn_blocking};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use super::admit::{AdmissionTicket, timed_out};
 use crate::service::read::{DISK_READS_MAX, ON_WORKER, ReadThreadPermits, SHORT};
-use crate::service::{Failure, Service};
+use crate::service::{Failure, Service, deadline};
 
 /// Maximum number of threads that fetch for one write. Another write gets the others.
 const THREADS_MAX: usize = DISK_READS_MAX / 2;
@@ -64,6 +65,32 @@ impl FetchPool {
         all
     }
 
+    /// Runs work that may read the disk on one of these threads.
+    pub(in crate::service) async fn on_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let thread = self.threads.short(0).await;
+        blocking(move || {
+            let _thread = thread;
+            Ok(work())
+        })
+        .await
+    }
+
+    /// Fetches keys of users side by side, however long that takes. Then runs work that reads them on one of these threads.
+    pub(in crate::service) async fn on_thread_with<T: Send + 'static>(
+        &self,
+        view: View,
+        keys: &[Vec<u8>],
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Failure> {
+        let keys = keys.iter().map(Vec::as_slice).collect();
+        let FetchedBlocks { mut prefetch, memory: _memory } =
+            self.fetch(view, keys, deadline(Some(Duration::MAX))).await;
+        self.on_thread(move || prefetch.serve(work)).await
+    }
+
     async fn fetch_on_thread(&self, view: View, keys: &[&[u8]]) -> FetchedBlocks {
         let thread = self.threads.short(0).await;
         let keys: Vec<_> = keys.iter().map(|key| key.to_vec()).collect();
@@ -80,7 +107,7 @@ impl FetchPool {
 }
 
 /// Runs an attempt to append. Only one that has failed is ever discarded, so no write is appended twice.
-pub(super) fn attempt_within<T, E>(
+pub(in crate::service) fn attempt_within<T, E>(
     budget: ReadBudget,
     attempt: impl FnOnce() -> Result<T, E>,
 ) -> Result<Result<T, E>, Overrun> {
@@ -118,15 +145,13 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use mainstay_engine::batch::{Condition, Expect};
     use mainstay_engine::fs::sim::OpClass;
     use mainstay_engine::store::WriteId;
 
     use super::*;
     use crate::service::testing::{HOT, TestService, cold, soon, until_held};
-    use crate::service::{Ack, Operation, Precondition, ReadOptions, RetryClass, Write, deadline};
+    use crate::service::{Ack, Operation, Precondition, ReadOptions, RetryClass, Write};
 
     fn rewrite(key: &String) -> Operation<'_> {
         Operation::Rewrite { key: key.as_bytes(), value: b"new", ttl: None, lease: 0, fields: b"" }

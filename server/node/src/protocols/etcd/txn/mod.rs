@@ -75,7 +75,7 @@ impl EtcdApi {
         trace.skip_metrics();
         let _timer = trace.timer();
         let result = match used.writes.is_empty() {
-            true => self.read_only(&txn, &used, &trace).await,
+            true => self.service().past_overdue(ReadOptions::default(), || self.read_only(&txn, &used, &trace)).await,
             false => self.read_and_write(caller, &txn, &used, &trace).await,
         };
         trace.end(result.as_ref().err().map(Error::code));

@@ -200,14 +200,14 @@ impl PendingGets {
             Err(failure) => Err(failure.clone()),
             Ok(source) => match self.service.try_get_in(&source.view, source.at, &read.keys, memory) {
                 Ok(Ok(Some(found))) => Ok(source.response(found)),
-                Ok(Err(failure)) => Err(failure),
+                Ok(Err(failure)) if !failure.is_overdue => Err(failure),
                 Ok(Ok(None)) => {
                     group.large.push(read);
                     return None;
                 }
-                Err(_) => {
+                Ok(Err(_)) | Err(_) => {
                     let (service, disk_reads) = (self.service.clone(), Arc::clone(&self.disk_reads));
-                    self.waiting.push(from_disk(service, disk_reads, source.clone(), read).boxed());
+                    self.waiting.push(after_waiting(service, disk_reads, source.clone(), read).boxed());
                     return None;
                 }
             },
@@ -216,9 +216,22 @@ impl PendingGets {
     }
 }
 
-async fn from_disk(service: Service, disk_reads: Arc<Semaphore>, source: Source, read: PendingGet) -> WaitResult {
+/// Executes a get that needs the disk, or that has met an overdue value.
+async fn after_waiting(
+    service: Service,
+    disk_reads: Arc<Semaphore>,
+    mut source: Source,
+    read: PendingGet,
+) -> WaitResult {
     let mut permit = None;
     let found = async {
+        permit = Arc::clone(&disk_reads).acquire_owned().await.ok();
+        match service.get_in(&source.view, source.at, &read.keys).await {
+            Err(failure) if failure.is_overdue => permit = None,
+            found => return found,
+        }
+        service.until_read_may_restart(source.at.lsn.is_some()).await?;
+        source = Source::new(&service, source.at, std::slice::from_ref(&read)).await?;
         permit = disk_reads.acquire_owned().await.ok();
         service.get_in(&source.view, source.at, &read.keys).await
     };

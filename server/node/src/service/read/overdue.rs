@@ -1,0 +1,164 @@
+//! Keeps fresh reads from returning values that expired long ago.
+//!
+//! A view judges expiry by the time of its last record, which stands still while nothing commits. The clock cannot judge instead:
+//! an uncommitted write may have renewed the key, and the next primary may be slightly behind. So a read that meets an *overdue* value
+//! waits until a later record is committed, and starts again.
+
+use std::time::Duration;
+
+use mainstay_engine::CommitTs;
+use mainstay_engine::tree::View;
+use tokio::time::timeout;
+
+use super::{CONFIRM_TIMEOUT, ReadOptions};
+use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
+
+/// Time after its expiry from which no fresh read returns a value. Until then, reads need not wait for its delete.
+const OVERDUE_AFTER: Duration = Duration::from_secs(1);
+
+/// An error that may say that a read has met an overdue value.
+pub(crate) trait MaybeOverdue: From<Failure> {
+    fn is_overdue(&self) -> bool;
+}
+
+impl MaybeOverdue for Failure {
+    fn is_overdue(&self) -> bool {
+        self.is_overdue
+    }
+}
+
+impl Service {
+    fn overdue_at(&self) -> CommitTs {
+        CommitTs(self.now().0.saturating_sub(OVERDUE_AFTER.as_micros() as u64))
+    }
+
+    /// Lets a view refuse overdue values if a client takes it for the present. A transaction and a resumed scan do that with
+    /// the LSN of their first read, so an LSN counts as the present until a later record is applied.
+    pub(super) fn refusing_overdue(&self, view: View, at: ReadOptions) -> View {
+        if at.stale && !at.is_for_primary {
+            return view;
+        }
+        let overdue_at = self.overdue_at();
+        let is_past = at.lsn.is_some_and(|lsn| lsn < self.applied()) || at.time.is_some_and(|time| time < overdue_at);
+        if is_past { view } else { view.refusing_expired_by(overdue_at) }
+    }
+
+    /// Runs a read that takes its own view. If it meets an overdue value, runs it once more when that has expired for good.
+    pub(crate) async fn past_overdue<T, E: MaybeOverdue, F: Future<Output = Result<T, E>>>(
+        &self,
+        at: ReadOptions,
+        read: impl Fn() -> F,
+    ) -> Result<T, E> {
+        match read().await {
+            Err(error) if error.is_overdue() => {}
+            result => return result,
+        }
+        // In a box, because each read would otherwise need the memory for this rare wait.
+        Box::pin(self.until_read_may_restart(at.lsn.is_some())).await?;
+        read().await
+    }
+
+    /// Waits until the values that are overdue now have expired in the committed log.
+    ///
+    /// # Errors
+    /// Nothing commits, or the read `is_pinned` to its LSN, at which the value would stay visible.
+    pub(crate) async fn until_read_may_restart(&self, is_pinned: bool) -> Result<(), Failure> {
+        let uncommitted = || {
+            Failure::not_ready(
+                "a key of this read has expired, but the cluster has not committed that; try again, or use a stale read",
+            )
+        };
+        let (store, epoch, _) = self.driver.require_primary().map_err(|_| uncommitted())?;
+        // The delete of the key may be late, because it has to read the disk.
+        let lsn = store.record_time(epoch, self.overdue_at()).map_err(|e| self.append_failed(e))?;
+        let is_committed = tokio::select! {
+            in_time = timeout(CONFIRM_TIMEOUT, store.applied().reached(lsn)) => matches!(in_time, Ok(Ok(_))),
+            () = self.driver.until_role_ends(epoch) => false,
+        };
+        if !is_committed {
+            return Err(uncommitted());
+        }
+        if is_pinned {
+            let text = "a key has expired while the cluster could not commit, so the state of this read is outdated; \
+                        read the data again from the start";
+            return Err(Failure::new(Code::HistoryGone, RetryClass::NeverRetry, text));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::testing::{HOT, TestService, soon};
+    use crate::service::{Operation, ScanRange};
+
+    const TTL: Duration = Duration::from_secs(600);
+
+    /// Starts a node with the key `token`. No task deletes it, as if that had to wait for the disk.
+    async fn with_token() -> TestService {
+        let node = TestService::start().await;
+        node.write([Operation::Put(b"token", b"old", Some(TTL))]).await.unwrap().unwrap();
+        node
+    }
+
+    async fn values(node: &TestService, key: &str, at: ReadOptions) -> Result<Vec<bytes::Bytes>, Code> {
+        let (found, ..) = node.service.get(&[key], at).await.map_err(|failure| failure.code)?;
+        Ok(found.into_iter().map(|entry| entry.value).collect())
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_read_commits_the_expiry_itself_if_the_delete_is_late() {
+        let node = with_token().await;
+        node.skip_time(2 * TTL);
+        assert_eq!(values(&node, "token", ReadOptions::default()).await, Ok(Vec::new()));
+        let written = node.service.applied();
+        let stale = ReadOptions { stale: true, ..ReadOptions::default() };
+        assert_eq!(values(&node, "token", stale).await, Ok(Vec::new()));
+        assert_eq!(values(&node, "token", ReadOptions::default()).await, Ok(Vec::new()));
+        assert_eq!(node.service.applied(), written);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_uncommitted_renewal_is_taken_neither_for_an_expiry_nor_for_a_value() {
+        let node = with_token().await;
+        let before = ReadOptions { lsn: Some(node.service.applied()), ..ReadOptions::default() };
+        let stall = node.fs.stall_syncs();
+        let renewal = node.write([Operation::Put(b"token", b"new", Some(10 * TTL))]);
+        let log = node.driver.store().unwrap().log();
+        let appended = async {
+            while log.last().lsn == node.service.applied() {
+                tokio::task::yield_now().await;
+            }
+        };
+        soon("the renewal", appended).await;
+        node.skip_time(2 * TTL);
+        assert_eq!(values(&node, HOT, ReadOptions::default()).await.unwrap().len(), 1);
+        let (fresh, pinned) =
+            tokio::join!(values(&node, "token", ReadOptions::default()), values(&node, "token", before));
+        assert_eq!([fresh, pinned], [Err(Code::NotReady), Err(Code::NotReady)]);
+        drop(stall);
+        renewal.await.unwrap().unwrap();
+        assert_eq!(values(&node, "token", ReadOptions::default()).await.unwrap(), ["new"]);
+        assert_eq!(values(&node, "token", before).await.unwrap(), ["old"], "that LSN is in the past now");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_scan_that_has_sent_a_page_cannot_continue_past_an_overdue_value() {
+        for (start, code) in [("large", Code::HistoryGone), ("token", Code::NotReady)] {
+            let node = with_token().await;
+            node.write([Operation::Put(b"large", &[7; 100 << 10], None)]).await.unwrap().unwrap();
+            node.skip_time(2 * TTL);
+            let scan = async || {
+                let range = ScanRange { start: start.into(), ..ScanRange::default() };
+                let (mut pages, _) = node.service.scan(Default::default(), range, ReadOptions::default()).await?;
+                while let Some(page) = pages.recv().await {
+                    assert!(page?.iter().all(|entry| entry.key != "token"));
+                }
+                Ok::<_, Failure>(())
+            };
+            assert_eq!(scan().await.unwrap_err().code, code);
+            scan().await.unwrap();
+        }
+    }
+}
