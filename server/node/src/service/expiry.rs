@@ -24,10 +24,17 @@ impl Service {
     pub async fn delete_expired_keys(self, end: CancellationToken) {
         let mut expiry = Expiry::in_memory();
         let mut failures = 0;
+        let mut skipped_at = None;
         while end.run_until_cancelled(periodic::wait(SCAN_INTERVAL)).await.is_some() {
             self.delete_due(&mut expiry, &mut failures, &end).await;
-            if expiry.take_skipped() {
-                self.due_on_disk.notify_one();
+            if !expiry.take_skipped() {
+                skipped_at = None;
+                continue;
+            }
+            self.due_on_disk.notify_one();
+            // If their deletes are late, reads must not be the first to notice. A long scan would have to start again.
+            if let Some(time) = skipped_at.replace(self.now()) {
+                end.run_until_cancelled(self.commit_time(time)).await;
             }
         }
     }
@@ -185,5 +192,20 @@ mod tests {
         for key in cold_keys {
             until_deleted(store, key).await;
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_idle_primary_commits_the_expiry_of_a_key_whose_delete_is_late() {
+        let node = TestService::start().await;
+        let store = node.driver.store().unwrap();
+        let written = node.write([Operation::Put(b"token", &[7; 300], Some(HOUR))]).await.unwrap().unwrap();
+        store.tree().flush_all().unwrap();
+        node.skip_time(2 * HOUR);
+        let end = CancellationToken::new();
+        let _stop = end.clone().drop_guard();
+        tokio::spawn(node.service.clone().delete_expired_keys(end));
+        soon("a record", store.applied().reached(written.position.lsn.next())).await.unwrap();
+        assert!(store.view().get(Keyspace::USER, b"token").unwrap().is_none());
+        assert!(store.view().with_expired().get(Keyspace::USER, b"token").unwrap().is_some());
     }
 }

@@ -1,12 +1,12 @@
 //! What client libraries rely on, besides the results of single calls.
 
-use mainstay_client::{Client, Scan};
+use mainstay_client::{Client, Scan, Tls};
 use mainstay_proto::v1;
 use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::kv_client::KvClient;
 use mainstay_proto::v1::users_client::UsersClient;
 use prost::Message;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::support::web::{exchange, http};
@@ -207,4 +207,32 @@ async fn a_witness_of_another_cluster_does_not_lead_a_client_astray() {
     let found = until("the own cluster", || client.get("k"), Result::is_ok).await;
     assert_eq!(found.unwrap().unwrap().value, b"own");
     assert_eq!(other.client().get("k").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_primary_names_the_other_members_with_data_only_to_its_users() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::with_tls(&scratch, 3);
+    cluster.node(3).args.extend(["--part".to_owned(), "witness".to_owned()]);
+    cluster.start();
+    let admin = cluster.client();
+    admin.create_user("app", "read-only", &[], false).await.unwrap();
+    let token = admin.create_token("app").await.unwrap().token;
+    let ca = Certificate::from_pem(std::fs::read(scratch.join("certs/ca.crt")).unwrap());
+    let tls = ClientTlsConfig::new().domain_name(Tls::NODE_NAME).ca_certificate(ca);
+    let ask = async |token: Option<&str>| {
+        let primary = cluster.whole().await.node_id as usize;
+        let endpoint = Endpoint::from_shared(format!("https://{}", cluster.nodes[primary - 1].client)).unwrap();
+        let mut request = Request::new(v1::FindPrimaryRequest::default());
+        if let Some(token) = token {
+            request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+        }
+        let answer =
+            KvClient::new(endpoint.tls_config(tls.clone()).unwrap().connect_lazy()).find_primary(request).await;
+        (answer.unwrap().into_inner(), cluster.nodes[2 - primary].client.clone())
+    };
+    let (known, replica) = until("the primary", || ask(Some(&token)), |(answer, _)| answer.is_primary).await;
+    assert_eq!(known.member_addrs, [replica]);
+    let (anonymous, _) = until("the primary", || ask(None), |(answer, _)| answer.is_primary).await;
+    assert_eq!(anonymous.member_addrs, [""; 0]);
 }

@@ -63,19 +63,19 @@ async fn the_port_has_health_checks_and_metrics() {
 }
 
 #[tokio::test]
-async fn a_native_put_shows_its_lease_and_a_watch_of_the_past_has_the_current_revision() {
+async fn a_native_put_shows_its_lease_and_a_watch_of_the_past_has_the_revision_of_its_event() {
     let scratch = Scratch::new();
     let cluster = cluster(&scratch, 1);
     let native = cluster.client();
     let lease = native.lease(std::time::Duration::from_secs(600)).await.unwrap();
     let first = native.write(Write::new().put_leased("k", "v", &lease)).await.unwrap().lsn;
-    let last = native.put("other", "v").await.unwrap().lsn;
+    native.put("other", "v").await.unwrap().lsn;
     let mut watches = Watches::open(channel(&cluster.nodes[0]), &[]).await.unwrap();
     watches.send(RequestUnion::CreateRequest(watch("k", first))).await;
     assert!(watches.try_next().await.unwrap().created);
     let past = watches.try_next().await.unwrap();
     assert_eq!(past.events[0].kv.as_ref().unwrap().lease.cast_unsigned(), lease.id());
-    assert!(past.header.unwrap().revision >= last.cast_signed());
+    assert_eq!(past.header.unwrap().revision, first.cast_signed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

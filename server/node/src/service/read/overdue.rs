@@ -63,20 +63,10 @@ impl Service {
     /// # Errors
     /// Nothing commits, or the read `is_pinned` to its LSN, at which the value would stay visible.
     pub(crate) async fn until_read_may_restart(&self, is_pinned: bool) -> Result<(), Failure> {
-        let uncommitted = || {
-            Failure::not_ready(
-                "a key of this read has expired, but the cluster has not committed that; try again, or use a stale read",
-            )
-        };
-        let (store, epoch, _) = self.driver.require_primary().map_err(|_| uncommitted())?;
-        // The delete of the key may be late, because it has to read the disk.
-        let lsn = store.record_time(epoch, self.overdue_at()).map_err(|e| self.append_failed(e))?;
-        let is_committed = tokio::select! {
-            in_time = timeout(CONFIRM_TIMEOUT, store.applied().reached(lsn)) => matches!(in_time, Ok(Ok(_))),
-            () = self.driver.until_role_ends(epoch) => false,
-        };
-        if !is_committed {
-            return Err(uncommitted());
+        if !self.commit_time(self.overdue_at()).await {
+            let text =
+                "a key of this read has expired, but the cluster cannot commit that; try again, or use a stale read";
+            return Err(Failure::not_ready(text));
         }
         if is_pinned {
             let text = "a key has expired while the cluster could not commit, so the state of this read is outdated; \
@@ -84,6 +74,17 @@ impl Service {
             return Err(Failure::new(Code::HistoryGone, RetryClass::NeverRetry, text));
         }
         Ok(())
+    }
+
+    /// Lets the values that have expired by `time` vanish from all views, without waiting for their deletes. Returns false if this
+    /// node cannot commit that in time.
+    pub(in crate::service) async fn commit_time(&self, time: CommitTs) -> bool {
+        let Ok((store, epoch, _)) = self.driver.require_primary() else { return false };
+        let Ok(lsn) = store.record_time(epoch, time) else { return false };
+        tokio::select! {
+            in_time = timeout(CONFIRM_TIMEOUT, store.applied().reached(lsn)) => matches!(in_time, Ok(Ok(_))),
+            () = self.driver.until_role_ends(epoch) => false,
+        }
     }
 }
 
