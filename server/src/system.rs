@@ -1,10 +1,11 @@
 //! What differs between operating systems.
 
+use std::fmt::Display;
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use rustix::process::{Pid, Resource, Rlimit, Signal, getppid, getrlimit, setrlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getpgid, getpgrp, getppid, getrlimit, setrlimit};
 use signal_hook::consts::SIGHUP;
 
 /// Raises the soft limit of open files as far as the system allows. The usual one of 1024 or 256 is too low, because every table
@@ -52,10 +53,7 @@ fn watch_parent() -> io::Result<()> {
 /// Whether a signal may get a handler, which would undo what `nohup` or a shell has done to ignore it. Only Linux's `/proc` tells that.
 /// Elsewhere, a terminal shows that `nohup` is not in use.
 pub(crate) fn heeds(signal: i32) -> bool {
-    let ignored = || {
-        let status = std::fs::read_to_string("/proc/self/status").ok()?;
-        u128::from_str_radix(status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?.trim(), 16).ok()
-    };
+    let ignored = || u128::from_str_radix(&proc_status("self", "SigIgn:")?, 16).ok();
     // The lowest bit stands for signal 1.
     ignored().map_or_else(|| signal != SIGHUP || io::stderr().is_terminal(), |mask| mask >> (signal - 1) & 1 == 0)
 }
@@ -68,9 +66,28 @@ pub(crate) fn adopt_orphans() {
 
 /// Whether a process has more than its first thread. Only Linux's `/proc` tells that.
 pub(crate) fn has_several_threads(pid: u32) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let threads = status.lines().find_map(|line| line.strip_prefix("Threads:")?.trim().parse::<u32>().ok());
-    threads > Some(1)
+    proc_status(pid, "Threads:").is_some_and(|threads| threads != "1")
+}
+
+/// Whether `/proc` knows this process by another ID, as it does after `unshare --pid`.
+pub(crate) fn has_foreign_proc() -> bool {
+    proc_status("self", "Pid:").is_some_and(|pid| pid != std::process::id().to_string())
+}
+
+/// Whether a process is in the group of this one.
+pub(crate) fn is_in_own_group(pid: Pid) -> bool {
+    // In a PID namespace, a group that was started outside has the ID 0, which `rustix` cannot return.
+    match proc_status("self", "NSpgid:") {
+        Some(own) => proc_status(pid.as_raw_nonzero(), "NSpgid:") == Some(own),
+        None => getpgid(Some(pid)) == Ok(getpgrp()),
+    }
+}
+
+/// Returns a field of the status of a process, if Linux's `/proc` has it.
+fn proc_status(process: impl Display, field: &str) -> Option<String> {
+    let status = std::fs::read(format!("/proc/{process}/status")).ok()?;
+    // The name of a process can be any bytes.
+    Some(String::from_utf8_lossy(&status).lines().find_map(|line| line.strip_prefix(field))?.trim().to_owned())
 }
 
 /// Ends this process with a signal, as if it had no handler. Returns if that is impossible, as it is for process 1 of a container.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures::StreamExt;
 use mainstay_node::codes::Exit;
-use rustix::process::{Pid, Signal, WaitOptions, getpgid, getpgrp, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process};
 use signal_hook::low_level::siginfo::Origin;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, timeout};
@@ -137,7 +137,7 @@ fn forward(origin: &Origin, pid: Pid) {
     let Some(signal) = Signal::from_named_raw(origin.signal) else { return };
     // The terminal sends Ctrl-C to the whole group, and many programs skip their cleanup after a second one.
     let is_from_keyboard = origin.process.is_none() && [Signal::INT, Signal::QUIT].contains(&signal);
-    if !is_from_keyboard || getpgid(Some(pid)) != Ok(getpgrp()) {
+    if !is_from_keyboard || !system::is_in_own_group(pid) {
         let _ = kill_process(pid, signal);
     }
 }

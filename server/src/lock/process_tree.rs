@@ -39,8 +39,12 @@ impl ProcessTree {
     /// The descendants that this process gets from now on. It may have others, which a shell has started before its `exec`.
     ///
     /// # Errors
-    /// The system does not list its processes.
+    /// The system does not list its processes, or lists them with other IDs.
     pub(super) fn of_later_children() -> anyhow::Result<Self> {
+        ensure!(
+            !system::has_foreign_proc(),
+            "/proc shows the processes of another PID namespace, so the command could not be ended; mount a new /proc"
+        );
         let root = std::process::id();
         let mut tree = Self { root, members: [root].into(), excluded: BTreeSet::new() };
         // `sysinfo` raises this limit at its first use, and the children would inherit that.

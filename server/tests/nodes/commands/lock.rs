@@ -396,11 +396,23 @@ async fn a_service_keeps_the_lock_and_its_guard_for_as_long_as_it_needs_to_stop(
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-fn process_1_of_a_container_exits_with_the_code_of_the_signal() {
+fn process_1_of_a_container_exits_with_the_code_of_the_signal_and_needs_its_own_proc() {
     let user: &[&str] = if rustix::process::geteuid().is_root() { &[] } else { &["--map-root-user"] };
     let launcher = [&["unshare", "--pid", "--fork", "--mount-proc"], user, &["env", "--default-signal"]].concat();
     let scratch = Scratch::new();
     let node = start(&scratch, &[]);
-    let out = command(&launcher, &node.client, HOUR, "kill -INT 1; exec sleep 600").output().unwrap();
-    assert_eq!(out.status.code(), Some(130), "{out:?}");
+    // Ctrl-C also reaches `unshare`, which leads the process group from outside the namespace, and ignores the signal.
+    let (keyboard, terminal) = open_terminal();
+    let in_terminal = [&["setsid", "--ctty"], &launcher[..]].concat();
+    let mut holder =
+        Holder::spawn(command(&in_terminal, &node.client, HOUR, "echo ready; exec sleep 600").stdin(terminal));
+    assert_eq!(holder.line(), "ready");
+    rustix::io::write(&keyboard, b"\x03").unwrap();
+    let out = holder.finish();
+    assert!(out.status.code() == Some(130) && out.stderr.is_empty(), "{out:?}");
+
+    let without_proc = Vec::from_iter(launcher.into_iter().filter(|word| *word != "--mount-proc"));
+    let out = command(&without_proc, &node.client, HOUR, "echo ran").output().unwrap();
+    check_refusal(&out, "the IDs of another namespace", 1, &["mount a new /proc"]);
+    assert!(out.stdout.is_empty() && is_free(&node));
 }
