@@ -45,7 +45,7 @@ pub use lease::{
 pub use mainstay_backup::author::is_client_write;
 pub use mainstay_engine::batch::prefix_end;
 pub(crate) use read::{DISK_READS_MAX, MaybeOverdue, not_arrived};
-pub use read::{Entry, EntryArena, ReadOptions, ScanRange};
+pub use read::{Entry, EntryArena, ReadOptions, ScanPage, ScanRange};
 pub(crate) use role::RoleChecks;
 pub use watch::{ChangeOperation, RecordChange};
 pub use write::{

@@ -44,8 +44,7 @@ pub(super) async fn scan(
     let mut query = QueryParameters::new(&uri, &PARAMETERS)?;
     let range = range(&query)?;
     caller.authorize(Action::Read, [KeyScope::Range(&range.start, &range.end)])?;
-    let at = query.read_at()?;
-    let page = node.service.past_overdue(at, || page(&node, &caller, &range, at)).await?;
+    let page = page(&node, &caller, &range, query.read_at()?).await?;
     let answers = node.service.answers();
     if page.bytes > ReplyBudget::SMALL {
         answers.until_few().await;
@@ -84,11 +83,13 @@ fn range(query: &QueryParameters) -> Result<ScanRange, Failure> {
 
 async fn page(node: &Node, caller: &Caller, range: &ScanRange, at: ReadOptions) -> Result<Page, Failure> {
     // One more entry shows whether there is another page.
-    let (mut parts, lsn) =
+    let mut parts =
         node.service.scan(caller.request_sender(), ScanRange { limit: range.limit + 1, ..range.clone() }, at).await?;
-    let mut page = Page { lsn, ..Page::default() };
+    let mut page = Page::default();
     while let Some(part) = parts.recv().await {
-        for mut entry in part? {
+        let part = part?;
+        page.lsn = part.lsn;
+        for mut entry in part.entries {
             if page.entries.len() as u64 == range.limit {
                 return Ok(Page { has_more: true, ..page });
             }

@@ -307,12 +307,11 @@ impl Kv for KvApi {
             reverse: r.reverse,
             keys_only: r.keys_only,
         };
-        let (pages, lsn) =
-            self.service.scan(origin, range, ReadOptions { is_for_primary, ..at }).await.map_err(status)?;
+        let pages = self.service.scan(origin, range, ReadOptions { is_for_primary, ..at }).await.map_err(status)?;
         let pages = ReceiverStream::new(pages).map(move |page| {
             check()?;
-            let entries = page.map_err(status)?.into_iter().map(key_value).collect();
-            Ok(v1::ScanPage { entries, lsn: lsn.0 })
+            let page = page.map_err(status)?;
+            Ok(v1::ScanPage { entries: page.entries.into_iter().map(key_value).collect(), lsn: page.lsn.0 })
         });
         Ok(streaming::respond(pages))
     }

@@ -66,6 +66,15 @@ pub struct Entry {
     pub metadata: PortableMetadata,
 }
 
+/// A part of the result of a scan.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScanPage {
+    /// The next entries. Only the first page can be empty.
+    pub entries: Vec<Entry>,
+    /// The position of the scan, which is the same on all pages.
+    pub lsn: Lsn,
+}
+
 /// The range and the options of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanRange {
@@ -391,18 +400,16 @@ impl Service {
         origin: RequestSender,
         range: ScanRange,
         at: ReadOptions,
-    ) -> Result<(mpsc::Receiver<Result<Vec<Entry>, Failure>>, Lsn), Failure> {
+    ) -> Result<mpsc::Receiver<Result<ScanPage, Failure>>, Failure> {
         let trace =
             self.trace(Kind::Scan, origin, [OperationKeys::Range(&range.start, &range.end)].into_iter().collect());
         let started = async {
             let _timer = trace.timer();
             let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
             let permit = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
-            let (view, _) = self.view(at).await?;
-            self.check_range_not_torn(&view, at, &range.start, &range.end).map(|()| (permit, view))
+            self.view_of_range(&range, at).await.map(|view| (permit, view))
         };
         let (permit, view) = started.await.inspect_err(|f| trace.end(Some(f.code)))?;
-        let lsn = view.lsn();
         let (tx, rx) = mpsc::channel(2);
         // Reserve a slot in the channel for an error, so that it arrives even if the client reads no pages.
         let last = tx.clone().try_reserve_owned().ok();
@@ -417,7 +424,12 @@ impl Service {
                 last.send(Err(f));
             }
         });
-        Ok((rx, lsn))
+        Ok(rx)
+    }
+
+    async fn view_of_range(&self, range: &ScanRange, at: ReadOptions) -> Result<View, Failure> {
+        let (view, _) = self.view(at).await?;
+        self.check_range_not_torn(&view, at, &range.start, &range.end).map(|()| view)
     }
 
     /// Converts the error of a read. The store has noted any damage by itself.

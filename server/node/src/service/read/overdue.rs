@@ -10,11 +10,14 @@ use mainstay_engine::CommitTs;
 use mainstay_engine::tree::View;
 use tokio::time::timeout;
 
-use super::{CONFIRM_TIMEOUT, ReadOptions};
+use super::ReadOptions;
 use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 
 /// Time after its expiry from which no fresh read returns a value. Until then, reads need not wait for its delete.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
+
+/// Maximum time to wait for a later record. It is short, so that a client learns the reason before its own timeout.
+const COMMIT_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// An error that may say that a read has met an overdue value.
 pub(crate) trait MaybeOverdue: From<Failure> {
@@ -82,7 +85,7 @@ impl Service {
         let Ok((store, epoch, _)) = self.driver.require_primary() else { return false };
         let Ok(lsn) = store.record_time(epoch, time) else { return false };
         tokio::select! {
-            in_time = timeout(CONFIRM_TIMEOUT, store.applied().reached(lsn)) => matches!(in_time, Ok(Ok(_))),
+            in_time = timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => matches!(in_time, Ok(Ok(_))),
             () = self.driver.until_role_ends(epoch) => false,
         }
     }
@@ -145,20 +148,20 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_scan_that_has_sent_a_page_cannot_continue_past_an_overdue_value() {
-        for (start, code) in [("large", Code::HistoryGone), ("token", Code::NotReady)] {
+    async fn a_scan_that_meets_an_overdue_value_starts_again_unless_it_has_sent_a_page() {
+        for (start, result) in [("large", Err(Code::HistoryGone)), ("token", Ok(()))] {
             let node = with_token().await;
             node.write([Operation::Put(b"large", &[7; 100 << 10], None)]).await.unwrap().unwrap();
             node.skip_time(2 * TTL);
             let scan = async || {
                 let range = ScanRange { start: start.into(), ..ScanRange::default() };
-                let (mut pages, _) = node.service.scan(Default::default(), range, ReadOptions::default()).await?;
+                let mut pages = node.service.scan(Default::default(), range, ReadOptions::default()).await?;
                 while let Some(page) = pages.recv().await {
-                    assert!(page?.iter().all(|entry| entry.key != "token"));
+                    assert!(page?.entries.iter().all(|entry| entry.key != "token"));
                 }
                 Ok::<_, Failure>(())
             };
-            assert_eq!(scan().await.unwrap_err().code, code);
+            assert_eq!(scan().await.map_err(|failure| failure.code), result);
             scan().await.unwrap();
         }
     }

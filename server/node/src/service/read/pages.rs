@@ -10,7 +10,7 @@ use mainstay_engine::tree::{Scan, View};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::{Entry, EntryArena, ReadOptions, ScanRange, entry};
+use super::{Entry, EntryArena, ReadOptions, ScanPage, ScanRange, entry};
 use crate::service::traffic::RequestTrace;
 use crate::service::{Failure, Service};
 
@@ -19,7 +19,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size from which a page is sent, in bytes of keys and values. Larger entries wait while slow clients need much memory.
 const PAGE_BYTES: usize = 64 << 10;
 
-type Page = Result<Vec<Entry>, Failure>;
+type Page = Result<ScanPage, Failure>;
 
 /// Why a page takes no further entry.
 #[derive(Debug, PartialEq, Eq)]
@@ -63,8 +63,25 @@ impl PageReader<'_> {
     }
 }
 
-/// Sends the entries of a range until the client ends the scan.
+/// Sends the entries of a range until the client ends the scan. If its first page meets an overdue value, it starts once more.
 pub(super) fn scan_into(
+    service: &Service,
+    view: &View,
+    range: &ScanRange,
+    at: ReadOptions,
+    trace: &RequestTrace,
+    pages: &mpsc::Sender<Page>,
+) -> Result<(), Failure> {
+    match send_pages(service, view, range, at, trace, pages) {
+        Err(failure) if failure.is_overdue => {
+            let view = Handle::current().block_on(service.view_of_range(range, at))?;
+            send_pages(service, &view, range, at, trace, pages)
+        }
+        result => result,
+    }
+}
+
+fn send_pages(
     service: &Service,
     view: &View,
     range: &ScanRange,
@@ -76,7 +93,10 @@ pub(super) fn scan_into(
     let scan = view.scan(Keyspace::USER, &range.start, &range.end, range.reverse);
     let mut reader =
         PageReader { service, scan, keys_only: range.keys_only, left: limit, arena: EntryArena::default() };
-    let send = |page| wait_for_room(pages, PAGE_TIMEOUT).map(|room| _ = room.map(|room| room.send(Ok(page))));
+    let send = |entries| {
+        let page = ScanPage { entries, lsn: view.lsn() };
+        wait_for_room(pages, PAGE_TIMEOUT).map(|room| _ = room.map(|room| room.send(Ok(page))))
+    };
     let mut is_pinned = at.lsn.is_some();
     let mut end = PageEnd::Size;
     while end != PageEnd::EndOfScan && !pages.is_closed() {
@@ -93,7 +113,6 @@ pub(super) fn scan_into(
             let _timer = trace.timer();
             let filled = service.large_reads.run(|| reader.fill(&mut page).inspect(|_| reader.scan.pause()));
             if filled.as_ref().is_err_and(|failure| failure.is_overdue) {
-                // The client has to repeat the scan. After a page, it would do that at the same LSN.
                 Handle::current().block_on(service.until_read_may_restart(is_pinned))?;
             }
             filled?
@@ -156,7 +175,10 @@ mod tests {
         let (pages, client) = mpsc::channel(1);
         let longest = Duration::from_secs(3600);
         let sending = spawn_blocking(move || {
-            wait_for_room(&pages, longest).unwrap().unwrap().send(Ok(Vec::new()));
+            wait_for_room(&pages, longest)
+                .unwrap()
+                .unwrap()
+                .send(Ok(ScanPage { entries: Vec::new(), lsn: Default::default() }));
             assert_eq!(wait_for_room(&pages, Duration::from_millis(1)).unwrap_err().code, crate::codes::Code::Limit);
             drop(client);
             assert!(wait_for_room(&pages, longest).unwrap().is_none());
@@ -173,7 +195,7 @@ mod tests {
         node.write(puts.into_iter().chain([Operation::Delete(b"gone")])).await.unwrap().unwrap();
         let (stall, began) = (node.fs.stall_reads(), Instant::now());
         let origin = RequestSender { user: "export".into(), address: None };
-        let (mut pages, _) = node.service.scan(origin, ScanRange::default(), ReadOptions::default()).await.unwrap();
+        let mut pages = node.service.scan(origin, ScanRange::default(), ReadOptions::default()).await.unwrap();
         until_held(&stall, 1).await;
         tokio::time::sleep(DISK).await;
         drop(stall);
@@ -201,8 +223,8 @@ mod tests {
         let mut scans = Vec::new();
         for (reverse, limit) in [(false, 9), (true, 9), (false, 2), (true, 3)] {
             let range = ScanRange { start: b"x".to_vec(), reverse, limit, ..ScanRange::default() };
-            let (mut pages, _) = node.service.scan(Default::default(), range, ReadOptions::default()).await.unwrap();
-            let first = soon("the small entry", pages.recv()).await.unwrap().unwrap();
+            let mut pages = node.service.scan(Default::default(), range, ReadOptions::default()).await.unwrap();
+            let first = soon("the small entry", pages.recv()).await.unwrap().unwrap().entries;
             assert_eq!(first.len(), 1);
             scans.push((first, pages, reverse, limit));
         }
@@ -210,7 +232,7 @@ mod tests {
         drop(others);
         for (mut found, mut pages, reverse, limit) in scans {
             while let Some(page) = pages.recv().await {
-                found.extend(page.unwrap());
+                found.extend(page.unwrap().entries);
             }
             let mut expected = all.map(|(key, value)| (&key[..], value));
             reverse.then(|| expected.reverse());
