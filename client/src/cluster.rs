@@ -4,6 +4,7 @@
 //! follows its newest timeline. It sends the same header with each call, so that a node of another cluster or timeline
 //! rejects the call. Nodes of the first releases know no such header.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -55,11 +56,18 @@ pub(crate) struct KnownCluster {
     known: Arc<Mutex<Option<ClusterIdentity>>>,
     /// Start of the known timeline, or 0.
     start: Arc<AtomicU64>,
+    /// The addresses that the client knows only as those of members. Another timeline there may be a test restore.
+    learned: Arc<Mutex<BTreeSet<String>>>,
 }
 
 impl KnownCluster {
     fn known(&self) -> MutexGuard<'_, Option<ClusterIdentity>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The addresses whose answers never change the cluster or the timeline.
+    pub(crate) fn learned(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.learned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the start of the known timeline, or 0 if none is known.
@@ -86,7 +94,7 @@ impl KnownCluster {
     /// Learns from the header of an answer.
     ///
     /// # Errors
-    /// The node belongs to another cluster, or to an older timeline.
+    /// The node belongs to another cluster, or to a timeline that the client does not follow.
     pub(crate) fn check(&self, addr: &str, answer: &MetadataMap) -> Result<(), Error> {
         let Some(node) = answer.get(HEADER).and_then(ClusterIdentity::parse) else { return Ok(()) };
         let mut known = self.known();
@@ -100,6 +108,7 @@ impl KnownCluster {
             Some(ours) if ours.start >= node.start => {
                 format!("{addr} has an old timeline of this cluster, which was restored or promoted elsewhere")
             }
+            _ if self.learned().contains(addr) => format!("{addr} is no longer a member of this client's cluster"),
             _ => {
                 self.start.store(node.start, Ordering::Release);
                 *known = Some(node);

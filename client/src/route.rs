@@ -249,12 +249,11 @@ impl Router {
         if is_foreign || self.pipeline(&addr).is_err() {
             return;
         }
-        if !itself && let Some(node) = self.nodes().get_mut(&addr) {
-            node.is_learned = false;
-        }
         if itself {
             *self.hidden() = None;
             self.nodes().entry(addr.clone()).and_modify(|node| node.leads = Some(rank));
+        } else {
+            self.trust(&addr);
         }
         if !itself && rank > self.primary.borrow().rank {
             self.reconnect(&addr);
@@ -278,9 +277,7 @@ impl Router {
         let answer = answer.ok().and_then(|answer| answer.ok()).filter(|answer| answer.get_ref().is_primary);
         let found = answer.and_then(|answer| {
             let rank = with_epoch(self.cluster().rank_of(answer.metadata())?, answer.get_ref().epoch);
-            if rank >= self.primary.borrow().rank {
-                self.set_members(addr, &answer.get_ref().member_addrs);
-            }
+            self.set_members(addr, rank, &answer.get_ref().member_addrs);
             Some((answer.into_inner().primary_addr, rank))
         });
         self.hidden().clone_from(&found);
@@ -455,8 +452,6 @@ impl Router {
             let answer = tokio::time::timeout(ASK_TIMEOUT, question).await;
             let rejected = match &answer {
                 Ok(Ok(answer)) => self.check_cluster(&addr, answer.metadata()).err(),
-                // Otherwise, a member that is down would pass for a node of another cluster.
-                Ok(Err(status)) if self.is_learned(&addr) => Error::rejected(&addr, status),
                 Ok(Err(status)) => {
                     let other = self.cluster().check(&addr, status.metadata()).err();
                     other.or_else(|| Error::rejected(&addr, status))
@@ -477,20 +472,14 @@ impl Router {
                 let timeline = self.cluster().rank_of(answer.metadata()).unwrap_or(timeline);
                 let answer = answer.into_inner();
                 let rank = with_epoch(timeline, answer.epoch);
-                if !is_ours {
-                    // Ask again. The node may get the data of our cluster.
-                } else if answer.is_primary {
-                    if rank >= news.borrow().rank {
-                        self.set_members(&addr, &answer.member_addrs);
-                    }
-                    self.learn(&addr, rank, true);
+                // Any other node is asked again, because it may get the data of our cluster.
+                if is_ours {
+                    self.take_answer(&addr, rank, &answer);
+                }
+                if is_ours && answer.is_primary {
                     // A call that still waits needs a newer primary. This node will not know it first, so ask it less
                     // often.
                     let _ = tokio::time::timeout(PAUSE.1, news.changed()).await;
-                } else if !answer.primary_addr.is_empty() && self.is_learned(&addr) {
-                    self.add_member(&answer.primary_addr);
-                } else if !answer.primary_addr.is_empty() {
-                    self.learn(&answer.primary_addr, rank, false);
                 }
                 if is_ours && !answer.is_primary && Instant::now() >= relay_at && self.known().is_none() {
                     relay_at = Instant::now() + RELAY_AFTER;
@@ -507,6 +496,19 @@ impl Router {
             // same time.
             let pause = (answered.elapsed() / 200).clamp(PAUSE.0, PAUSE.1);
             tokio::time::sleep(pause.mul_f64(0.8 + 0.4 * random_part())).await;
+        }
+    }
+
+    /// Learns the primary of `rank` from the answer of a node of this client's cluster.
+    fn take_answer(self: &Arc<Self>, addr: &str, rank: PrimaryRank, answer: &FindPrimaryResponse) {
+        if answer.is_primary {
+            self.set_members(addr, rank, &answer.member_addrs);
+            self.learn(addr, rank, true);
+        } else if !answer.primary_addr.is_empty() {
+            match self.is_learned(addr) {
+                true => self.add_member(&answer.primary_addr),
+                false => self.learn(&answer.primary_addr, rank, false),
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use tonic::metadata::MetadataMap;
 
 use super::{KnownNode, Router, SILENCE, plain};
-use crate::cluster::WRONG_CLUSTER;
+use crate::cluster::{PrimaryRank, WRONG_CLUSTER, cluster_of};
 use crate::error::{Error, ErrorClass, Result};
 
 /// Maximum number of members that a client remembers.
@@ -39,8 +39,11 @@ impl Members {
 }
 
 impl Router {
-    /// Takes the other members from the answer of the primary at `addr`.
-    pub(super) fn set_members(&self, addr: &str, others: &[String]) {
+    /// Takes the other members from the answer of the primary at `addr`, unless the client knows a newer one.
+    pub(super) fn set_members(&self, addr: &str, rank: PrimaryRank, others: &[String]) {
+        if rank < self.primary.borrow().rank {
+            return;
+        }
         let all = std::iter::once(addr).chain(others.iter().map(String::as_str));
         *self.members.addrs() = all.take(MEMBERS_MAX).map(plain).collect();
     }
@@ -67,6 +70,16 @@ impl Router {
             {
                 nodes.insert(addr, KnownNode { is_learned: true, ..KnownNode::new(pipeline, self.certificates()) });
             }
+        }
+        let learned = nodes.iter().filter(|(_, node)| node.is_learned).map(|(addr, _)| addr.clone());
+        *self.cluster().learned() = learned.collect();
+    }
+
+    /// Lets a node count like an endpoint, because an endpoint has named it as the primary.
+    pub(super) fn trust(&self, addr: &str) {
+        if let Some(node) = self.nodes().get_mut(addr) {
+            node.is_learned = false;
+            self.cluster().learned().remove(addr);
         }
     }
 
@@ -95,13 +108,11 @@ impl Router {
         have_endpoints_failed || self.is_awaited(addr)
     }
 
-    /// Checks the cluster that an answer names. Only a node that is not just a member can lead the client to a newer timeline.
+    /// Checks the cluster that an answer names. A member must name it, because a node without data could belong to any cluster.
     pub(super) fn check_cluster(&self, addr: &str, answer: &MetadataMap) -> Result<()> {
-        if !self.is_learned(addr) {
-            return self.cluster().check(addr, answer);
+        if self.is_learned(addr) && cluster_of(answer).is_none() {
+            return Err(Error::new(ErrorClass::NotExecuted, WRONG_CLUSTER, format!("{addr} has no data")));
         }
-        let other =
-            || Error::new(ErrorClass::NotExecuted, WRONG_CLUSTER, format!("{addr} is no member of this cluster"));
-        self.cluster().rank_of(answer).map(drop).ok_or_else(other)
+        self.cluster().check(addr, answer)
     }
 }

@@ -65,6 +65,21 @@ async fn the_address_of_a_member_never_leads_to_other_data() {
     assert!(returned.writes() > 0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_does_not_follow_the_member_that_it_uses_to_another_timeline() {
+    let member = node("replica", 1, Some(OURS), &[]);
+    let mut first = node("primary", 1, Some(OURS), &[&member.addr]);
+    let c = client(&[&first.addr], 3000);
+    c.put("k", "v").await.unwrap();
+    kill(&mut first).await;
+    member.lead(2);
+    until("the failover", async || c.get("k").await.is_ok()).await;
+    *member.script.cluster.lock().unwrap() = Some("a/2/20");
+    // The fake checks the cluster only when a call begins, so this write is too large for the open pipeline.
+    c.put("k", vec![0; 100_000]).await.unwrap_err();
+    assert_eq!(member.writes(), 0);
+}
+
 /// The members accept connections, but never answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_members_delay_neither_a_failover_behind_a_balancer_nor_an_error() {
