@@ -82,8 +82,16 @@ impl World {
         if done.position.is_some() {
             assert_eq!(depends_on, all + 1);
             self.note(&batch);
-        } else {
-            assert_eq!(read, transaction.expected(self.state(depends_on, now)), "depends on {depends_on} of {all}");
+            return Ok(());
+        }
+        if depends_on > all {
+            self.note(&Batch::new());
+        }
+        assert_eq!(read, transaction.expected(self.state(depends_on, now)), "depends on {depends_on} of {all}");
+        // Once the result is final, no view shows a value of a user that the transaction has found expired.
+        let seen = depends_on.max(self.store().view().lsn().0 as usize);
+        if transaction.space == Keyspace::USER && seen > 0 {
+            assert_eq!(read, transaction.expected(self.state(seen, self.records[seen - 1].1)), "at {seen} of {all}");
         }
         Ok(())
     }

@@ -43,7 +43,7 @@ impl ProcessTree {
     pub(super) fn of_later_children() -> anyhow::Result<Self> {
         ensure!(
             !system::has_foreign_proc(),
-            "/proc shows the processes of another PID namespace, so the command could not be ended; mount a new /proc"
+            "the processes in /proc belong to another PID namespace, so the command could not be ended; mount a new /proc"
         );
         let root = std::process::id();
         let mut tree = Self { root, members: [root].into(), excluded: BTreeSet::new() };
