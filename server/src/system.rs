@@ -84,6 +84,7 @@ pub(crate) fn is_in_own_group(pid: Pid) -> bool {
 }
 
 /// Returns a field of the status of a process, if Linux's `/proc` has it.
+#[expect(clippy::disallowed_methods, reason = "this file belongs to the kernel, and has no data of a node")]
 fn proc_status(process: impl Display, field: &str) -> Option<String> {
     let status = std::fs::read(format!("/proc/{process}/status")).ok()?;
     // The name of a process can be any bytes.
