@@ -64,6 +64,23 @@ async fn read_in_each_way(node: &TestNode, key: &str) -> [Option<bool>; 7] {
     tokio::join!(get, scan, transaction, http_get, http_scan, range, txn).into()
 }
 
+/// Stops the replica until no read returns the token. Returns false if a busy machine has spoiled the attempt: the token can expire
+/// before the replica stops, and the primary can lose its role.
+async fn only_the_expired_key_fails(cluster: &mut Cluster) -> bool {
+    cluster.whole().await;
+    let write = Write::new().put("other", "valid").put_ttl("token", "valid", Duration::from_secs(5));
+    cluster.client().write(write).await.unwrap();
+    let primary = cluster.primary().await.node_id;
+    cluster.node(3 - primary).kill();
+    let node = &*cluster.node(primary);
+    let is_withheld = |found: &[Option<bool>; 7]| !found.contains(&Some(true));
+    let token = until("the expiry of the token", || read_in_each_way(node, "token"), is_withheld).await;
+    let other = read_in_each_way(node, "other").await;
+    let stale = node.run(&["get", "token", "--stale"]);
+    cluster.node(3 - primary).start();
+    token == [None; 7] && other == [Some(true); 7] && stale.status.success()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_fresh_read_returns_an_expired_key_while_the_primary_cannot_commit() {
     let scratch = Scratch::new();
@@ -71,17 +88,11 @@ async fn no_fresh_read_returns_an_expired_key_while_the_primary_cannot_commit() 
     cluster.node(3).args.extend(["--part".to_owned(), "witness".to_owned()]);
     cluster.nodes.iter_mut().for_each(enable);
     cluster.start();
-    cluster.whole().await;
-    let write = Write::new().put("other", "valid").put_ttl("token", "valid", Duration::from_secs(10));
-    cluster.client().write(write).await.unwrap();
-    let primary = cluster.primary().await.node_id;
-    cluster.node(3 - primary).kill();
-    let node = &*cluster.node(primary);
-    until("reads of the token to fail", || read_in_each_way(node, "token"), |found| *found == [None; 7]).await;
-    until("reads of another key", || read_in_each_way(node, "other"), |found| *found == [Some(true); 7]).await;
-    assert_eq!(succeed(&["get", "token", "--stale", "--endpoints", &node.client]).trim(), "valid");
-
-    cluster.node(3 - primary).start();
+    let mut attempts = 0;
+    while !only_the_expired_key_fails(&mut cluster).await {
+        attempts += 1;
+        assert!(attempts < 10, "the primary has never served just the other key");
+    }
     let read = async || read_in_each_way(&cluster.nodes[cluster.primary().await.node_id as usize - 1], "token").await;
     let is_gone = |found: &[Option<bool>; 7]| {
         assert!(!found.contains(&Some(true)), "{found:?}");

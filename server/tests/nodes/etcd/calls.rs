@@ -69,7 +69,7 @@ async fn a_native_put_shows_its_lease_and_a_watch_of_the_past_has_the_revision_o
     let native = cluster.client();
     let lease = native.lease(std::time::Duration::from_secs(600)).await.unwrap();
     let first = native.write(Write::new().put_leased("k", "v", &lease)).await.unwrap().lsn;
-    native.put("other", "v").await.unwrap().lsn;
+    native.put("other", "v").await.unwrap();
     let mut watches = Watches::open(channel(&cluster.nodes[0]), &[]).await.unwrap();
     watches.send(RequestUnion::CreateRequest(watch("k", first))).await;
     assert!(watches.try_next().await.unwrap().created);
