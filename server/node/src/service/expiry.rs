@@ -176,11 +176,13 @@ mod tests {
             store.get(Keyspace::SYSTEM, &entry.unwrap().key).unwrap();
         }
 
-        let stall = node.fs.stall_reads();
-        node.skip_time(2 * HOUR);
         let end = CancellationToken::new();
         let _stop = end.clone().drop_guard();
         tokio::spawn(service.clone().delete_expired_keys(end.clone()));
+        // That task skips the keys that have expired before its first scan.
+        soon("the first scan", service.due_on_disk.notified()).await;
+        let stall = node.fs.stall_reads();
+        node.skip_time(2 * HOUR);
         tokio::spawn(service.clone().delete_expired_keys_on_disk(end.clone()));
         tokio::spawn(service.clone().end_due_leases(end));
         // The keys of a lease are read side by side.
