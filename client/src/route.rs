@@ -350,7 +350,8 @@ impl Router {
         if !error.is_final() && !matches!(error.code(), "OVERLOADED" | "QUOTA_EXCEEDED" | "DISK_FULL") {
             self.forget(primary);
         }
-        if let Some((addr, epoch)) = error.hint() {
+        // The client finds a successor that only a member names by asking, which checks its cluster first.
+        if let Some((addr, epoch)) = error.hint().filter(|_| !self.is_learned(&primary.addr)) {
             self.learn(addr, with_epoch(primary.rank, epoch), false);
         }
     }

@@ -80,6 +80,21 @@ async fn a_client_does_not_follow_the_member_that_it_uses_to_another_timeline() 
     assert_eq!(member.writes(), 0);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_refusal_of_a_member_does_not_lead_to_another_timeline() {
+    let test_restore = node("primary", 9, Some("a/2/20"), &[]);
+    let member = node("replica", 1, Some(OURS), &[]);
+    let mut first = node("primary", 1, Some(OURS), &[&member.addr]);
+    let c = client(&[&first.addr], 3000);
+    c.put("k", "v").await.unwrap();
+    kill(&mut first).await;
+    member.lead(2);
+    until("the failover", async || c.get("k").await.is_ok()).await;
+    member.set(Act::Refuse(test_restore.addr.clone(), 3));
+    c.put("k", "v").await.unwrap_err();
+    assert_eq!(test_restore.writes(), 0);
+}
+
 /// The members accept connections, but never answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn silent_members_delay_neither_a_failover_behind_a_balancer_nor_an_error() {
