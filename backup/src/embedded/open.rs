@@ -20,7 +20,7 @@ use super::{Backups, Builder, CheckedOptions};
 use crate::catalog::base::BaseInfo;
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
-use crate::owner::succession::OperatorDecision;
+use crate::owner::succession::{OperatorDecision, WaitReason};
 use crate::owner::{Claimant, ExpectedWrites, ForkPoint, Verdict, WriterInfo, WriterRole};
 use crate::repository::{Repository, new_ulid};
 use crate::restore::destination::{is_unfinished, offer_tables};
@@ -74,6 +74,8 @@ fn first_step(local: LocalState, decision: OperatorDecision, verdict: Option<&Ve
         Some(Verdict::Current | Verdict::Disputed(_) | Verdict::Contested) => Step::Continue,
         None | Some(Verdict::Gone) if !local.is_blank => Step::OpenAlone,
         None | Some(Verdict::Gone | Verdict::Unreadable(_)) => Step::Refuse,
+        // The old database has outlived the restore, so what was written here may be a test.
+        Some(Verdict::Waiting(WaitReason::Decision(_))) if !local.is_rollback => Step::Replace,
         Some(Verdict::Waiting(_)) if !local.is_rollback => Step::TakeOverIfLatest,
         Some(Verdict::Waiting(_)) if decision == OperatorDecision::TakeOver => Step::RollBack,
         Some(Verdict::Waiting(_)) => Step::Refuse,
@@ -248,6 +250,7 @@ impl Attempt<'_> {
             Some(Verdict::Fenced(newer, _) | Verdict::Replaced(newer)) => {
                 format!("has continued with timeline {newer}")
             }
+            Some(Verdict::Waiting(_)) => "has been written since this directory was restored".to_owned(),
             _ => "has records that it lacks".to_owned(),
         };
         Err(self.not_opened(format!(

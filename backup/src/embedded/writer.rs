@@ -264,9 +264,12 @@ impl BackupWorker {
                  give it another URL"
             ),
             Verdict::Disputed(which) => format!("two writers continue the same data: {which}. Give the right one another URL"),
-            Verdict::Waiting(WaitReason::Stop(_)) => "another database has written since this one was restored. If this one is a \
-                 trial, give it no repository or another one. If not, restore again, or wait until the other one has been stopped \
-                 for a minute, which leaves its last writes behind"
+            Verdict::Waiting(WaitReason::Decision(_)) => "another database has written since this one was restored. If this one is a \
+                 trial, give it no repository or another one. If not, restore again, or stop the other one and use `take_over(true)`, \
+                 which leaves its last writes behind"
+                .to_owned(),
+            Verdict::Waiting(WaitReason::Stop(_)) => "another database has written since this one was restored. This one takes over \
+                 when the other one has been stopped for a minute, which leaves its last writes behind"
                 .to_owned(),
             Verdict::Waiting(WaitReason::Quiet(_)) => "the database from which this one was restored has not been silent for a minute yet, \
                  or this run has not seen the repository work for 15 s. If it is gone, `take_over` ends the wait"

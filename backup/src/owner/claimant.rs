@@ -444,7 +444,7 @@ impl Claimant {
         let Some(lineage) = writer.lineage.as_ref().filter(|_| self.machine.heeds_silence()) else { return Ok(None) };
         let parent = Some(&lineage.parent)
             .filter(|parent| observed.timelines.contains(parent) && observed.order.last() != Some(parent));
-        let (mut last, mut is_closed) = (fenced, false);
+        let (mut last, mut is_closed, mut has_closed_since) = (fenced, false, false);
         for &timeline in [observed.order.last(), parent].iter().flatten().copied() {
             let sign = last_sign(access, writer.id.cluster, timeline, &observed.owners, &self.documents).await?;
             let Some((written_us, epoch)) = sign else { continue };
@@ -453,17 +453,14 @@ impl Claimant {
             if closed.is_some_and(|owner| lineage.closed_fence == Some(owner.fence.number)) {
                 break;
             }
+            has_closed_since |= closed.is_some();
             last = last.max(Some((written_us, timeline)));
         }
-        self.silence
-            .last_write(
-                &self.repository,
-                last,
-                lineage,
-                writer.decision == OperatorDecision::None && !is_closed,
-                observed.began,
-            )
-            .await
+        let may_return = writer.decision == OperatorDecision::None && !is_closed;
+        let write = self.silence.last_write(&self.repository, last, lineage, may_return, observed.began).await?;
+        // An idle database uploads no log when it closes, but it has outlived the restore all the same.
+        let is_undecided = has_closed_since && writer.decision == OperatorDecision::None;
+        Ok(write.map(|write| LastWrite { is_after_restore: write.is_after_restore || is_undecided, ..write }))
     }
 
     async fn describe_fence(&self, writer: &WriterInfo, number: u64) -> Result<FenceDoc> {

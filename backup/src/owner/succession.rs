@@ -86,6 +86,9 @@ pub enum WaitReason {
     Quiet(TimelineId),
     /// The end of the cluster that still writes this timeline, and the quiet time after that.
     Stop(TimelineId),
+    /// An operator's decision, and then the same as `Stop`. The cluster of this timeline has outlived the restore. So the
+    /// restore may be a forgotten test, and the silence of that cluster may be a reboot.
+    Decision(TimelineId),
 }
 
 /// Decides whether restored data is the successor, a trial, or still undecided.
@@ -98,6 +101,7 @@ pub fn judge(SuccessionFacts { repository, copy, decision }: SuccessionFacts) ->
         RepositoryState::Answered(write) => write,
     };
     let wait = |write: LastWrite| match decision {
+        OperatorDecision::None if write.is_after_restore => Some(WaitReason::Decision(write.timeline)),
         _ if write.quiet >= scaled(QUIET_TIME) => None,
         _ if write.is_after_restore => Some(WaitReason::Stop(write.timeline)),
         OperatorDecision::None => Some(WaitReason::Quiet(write.timeline)),
@@ -123,6 +127,7 @@ mod tests {
         let (before, after) = (|s| write(false, s), |s| write(true, s));
         let [answer, quiet, stop] =
             [WaitReason::Answer, WaitReason::Quiet(timeline), WaitReason::Stop(timeline)].map(Undecided);
+        let decision = Undecided(WaitReason::Decision(timeline));
         for (repository, copy, expected) in [
             // The results are for no decision, for the setting, and for a promotion.
             (RepositoryState::NotGiven, None, [Trial; 3]),
@@ -134,14 +139,14 @@ mod tests {
             (RepositoryState::Answered(None), None, [Successor; 3]),
             (RepositoryState::Answered(before(59)), None, [quiet, Successor, Successor]),
             (RepositoryState::Answered(before(60)), None, [Successor; 3]),
-            (RepositoryState::Answered(after(59)), None, [stop; 3]),
-            (RepositoryState::Answered(after(60)), None, [Successor; 3]),
+            (RepositoryState::Answered(after(59)), None, [decision, stop, stop]),
+            (RepositoryState::Answered(after(60)), None, [decision, Successor, Successor]),
             // A cluster that was restored from the copy writes only there.
             (RepositoryState::Answered(before(60)), before(0), [quiet, Successor, Successor]),
-            (RepositoryState::Answered(before(0)), after(0), [stop; 3]),
-            (RepositoryState::Answered(None), after(0), [stop; 3]),
-            (RepositoryState::Answered(after(0)), before(60), [stop; 3]),
-            (RepositoryState::Answered(before(60)), after(60), [Successor; 3]),
+            (RepositoryState::Answered(before(0)), after(0), [decision, stop, stop]),
+            (RepositoryState::Answered(None), after(0), [decision, stop, stop]),
+            (RepositoryState::Answered(after(0)), before(60), [decision, stop, stop]),
+            (RepositoryState::Answered(before(60)), after(60), [decision, Successor, Successor]),
         ] {
             let decisions = [OperatorDecision::None, OperatorDecision::TakeOver, OperatorDecision::Promoted];
             let judged = decisions.map(|decision| judge(SuccessionFacts { repository, copy, decision }));

@@ -432,6 +432,19 @@ fn a_directory_from_the_restore_command_is_used_if_it_is_the_latest() {
 }
 
 #[test]
+fn the_writes_of_a_trial_do_not_replace_a_database_that_has_outlived_its_restore() {
+    let place = Place::new();
+    let (db, backups) = place.backups().open(place.join("production")).unwrap();
+    db.put("real", "").unwrap();
+    backups.flush(PATIENCE).unwrap();
+    place.restore("trial").put("test", "").unwrap();
+    backups.close(db).unwrap();
+    let refused = place.backups().open(place.join("trial")).map(drop);
+    assert!(matches!(refused, Err(Error::NotOpened { .. })), "{refused:?}");
+    assert_eq!(keys(&place.restore("check")), ["real"]);
+}
+
+#[test]
 fn a_lost_document_hides_no_write() {
     for lost in ["p/fence/", "p/timeline/"] {
         let site = Site::new();

@@ -33,6 +33,12 @@ impl Place {
         })
     }
 
+    /// Runs the program once with `take_over(true)`.
+    fn take_over(&self, name: &str) {
+        let db = self.open(name);
+        self.backups().take_over(true).start(&db).unwrap().flush(PATIENCE).unwrap();
+    }
+
     /// Makes all files two minutes older.
     fn let_time_pass(&self) {
         age(self.0.path());
@@ -59,6 +65,8 @@ fn a_rolling_deploy_says_which_writes_it_leaves_behind() {
     drop(old);
     assert!(!is_protected(&place.run("new", "new")));
     place.let_time_pass();
+    assert!(place.run("new", "new").status().problem.unwrap().contains("take_over(true)"));
+    place.take_over("new");
     let command = format!("--to-latest --timeline {timeline}");
     for _ in 0..2 {
         let status = place.run("new", "new").status();
@@ -96,6 +104,7 @@ fn neither_a_rollback_nor_an_idle_run_leaves_anything_behind() {
     drop(place.restore("new"));
     assert!(place.backups().start(&place.open("back")).is_ok());
     place.let_time_pass();
+    place.take_over("new");
     assert_eq!(place.run("new", "new").status().problem, None);
     assert_eq!(keys(&place.restore("check")), ["again", "good", "new"]);
 }

@@ -25,6 +25,7 @@ async fn writes_between_a_restore_and_its_fence_are_reported_with_the_command_th
     restore(&new, &scratch.bucket(), &["--to-latest"]);
     old.archived("late").await;
     old.stop();
+    new.args.push("--take-over".to_owned());
     new.start();
     let said = new.attention(&["left behind"]).await["attention"].to_string();
     let command = said.split('`').find(|part| part.starts_with("mainstay restore")).unwrap();

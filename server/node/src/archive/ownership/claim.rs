@@ -66,6 +66,11 @@ fn other_cluster(verdict: &Verdict) -> Option<String> {
              --take-over. If this node is a clone, restore it with --new-cluster. If it replaces that cluster, stop the old nodes: \
              archiving begins a minute later"
         ),
+        Verdict::Waiting(WaitReason::Decision(other)) => format!(
+            "another cluster has written to timeline {other} since this data was restored, so this node archives nothing. If this \
+             node is a clone, restore it with --new-cluster. If it replaces that cluster, stop the old nodes, and then start it with \
+             --take-over, or run `mainstay cluster promote --accept-loss --node ADDRESS`"
+        ),
         _ => return None,
     })
 }
@@ -157,7 +162,11 @@ impl<'a> ClaimTask<'a> {
 
     /// Whether the old cluster is silent, and this node only waits to see the store work.
     pub(in crate::archive) fn is_about_to_take_over(&self) -> bool {
-        matches!(self.ownership.status.borrow().verdict, Some(Verdict::Waiting(_))) && self.claimant.is_owner_silent()
+        match self.ownership.status.borrow().verdict {
+            Some(Verdict::Waiting(WaitReason::Decision(_))) => false,
+            Some(Verdict::Waiting(_)) => self.claimant.is_owner_silent(),
+            _ => false,
+        }
     }
 
     /// Claims the repository for an epoch that this node has led, although it stops. Returns `None` if a later primary or another
@@ -275,9 +284,9 @@ impl<'a> ClaimTask<'a> {
             Verdict::Foreign(why) => (Claim::Undisputed, Some(why.clone())),
             Verdict::Unreadable(why) => (UNANSWERED, Some(why.clone())),
             Verdict::Replaced(_) => (Claim::Denied(other_cluster(verdict).unwrap_or_default()), None),
-            Verdict::Disputed(_) | Verdict::Fenced(..) | Verdict::Waiting(WaitReason::Stop(_)) => {
-                (Claim::Disputed, None)
-            }
+            Verdict::Disputed(_)
+            | Verdict::Fenced(..)
+            | Verdict::Waiting(WaitReason::Stop(_) | WaitReason::Decision(_)) => (Claim::Disputed, None),
             Verdict::Waiting(WaitReason::Quiet(other)) => {
                 let why = format!(
                     "this node archives nothing until the cluster whose data it continues has not written to timeline {other} for a \

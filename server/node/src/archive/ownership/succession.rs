@@ -118,7 +118,7 @@ impl Ownership {
             _ => SuccessionVerdict::Successor,
         };
         // A promoted node stores its settings before the repository can show that the old cluster is still writing.
-        let meets_other = matches!(judged, SuccessionVerdict::Undecided(WaitReason::Quiet(_) | WaitReason::Stop(_)));
+        let meets_other = matches!(judged, SuccessionVerdict::Undecided(wait) if wait != WaitReason::Answer);
         (ownership.origin == DataOrigin::Restored || meets_other).then_some(judged)
     }
 

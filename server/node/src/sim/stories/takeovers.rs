@@ -133,3 +133,51 @@ fn no_promotion_is_advised_that_would_undo_a_rollback() {
         assert!(!status.attention.concat().contains("--destroyed"), "{:?}", status.attention);
     });
 }
+
+#[test]
+fn a_forgotten_test_restore_does_not_replace_a_cluster_that_is_down() {
+    play_seeds(12, async |w| {
+        w.create(&[1], &[]).await;
+        w.restore(4, LATEST).await;
+        w.start(pick(&[&[4][..], &[]]));
+        sleep(secs(30)).await;
+        if pick(&[true, false]) {
+            w.stop_cluster(&[1]).await;
+        } else {
+            w.cut_power(&[1]);
+        }
+        sim::delay(secs(90)).await;
+        // The reboot may hit both.
+        w.kill(pick(&[&[4][..], &[]]));
+        w.start(&[4]);
+        sleep(secs(120)).await;
+        w.until_warned(&[4], &["archives nothing", "--take-over"]).await;
+        w.stop(pick(&[&[4][..], &[]])).await;
+        w.start(&[1]);
+        w.archived(&[1]).await;
+        assert_eq!(Some(w.try_restore(LATEST).await.unwrap().plan.timeline), w.timeline(1));
+    });
+}
+
+#[test]
+fn an_operator_decides_for_a_restore_that_the_old_cluster_has_outlived() {
+    play_seeds(6, async |w| {
+        w.create(&[1], &[]).await;
+        w.restore(4, LATEST).await;
+        w.start(&[4]);
+        sleep(secs(30)).await;
+        w.cut_power(&[1]);
+        let failed = sim::now();
+        if pick(&[true, false]) {
+            w.promote(&[4], &[], None).await;
+            w.archived(&[4]).await;
+        } else {
+            w.kill(&[4]);
+            w.set(&[4], &["node.take_over=true"]);
+            w.start(&[4]);
+            w.archived(&[4]).await;
+            assert!(sim::now() >= failed + secs(30), "the old cluster was not silent for a minute");
+        }
+        assert_eq!(Some(w.try_restore(LATEST).await.unwrap().plan.timeline), w.timeline(4));
+    });
+}
