@@ -37,6 +37,9 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(100);
 /// Time that a stopping node leaves the hook for the last events.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
+/// A script that runs the command in a variable, and keeps that variable from the programs which it starts.
+const RUN_COMMAND: &str = r#"eval "unset MAINSTAY_HOOK; $MAINSTAY_HOOK""#;
+
 const TRIAL: &str = "this node is a trial of a restore, so it runs no hook. If it is meant to stay, give it a repository of its \
                      own, or start it without one and run `mainstay backup off`";
 
@@ -246,7 +249,8 @@ async fn execute(command: &str, json: &serde_json::Value) -> Result<(), HookErro
         (format!("MAINSTAY_HOOK_{}", name.to_uppercase()), if value.is_null() { String::new() } else { text })
     });
     let mut shell = tokio::process::Command::new("/bin/sh");
-    shell.arg("-c").arg(command).envs(variables).process_group(0);
+    // Every user of the machine can read the arguments of a process, but not its environment.
+    shell.args(["-c", RUN_COMMAND]).env("MAINSTAY_HOOK", command).envs(variables).process_group(0);
     // Otherwise, the command could tell systemd about the state of the node.
     shell.env_remove("NOTIFY_SOCKET").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let failed = |e: std::io::Error| HookError::Temporary(format!("cannot run /bin/sh: {}", e.kind()));

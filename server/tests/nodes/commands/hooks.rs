@@ -99,3 +99,22 @@ async fn a_command_that_hangs_holds_up_nothing_and_ends_with_the_node() {
     node.stop();
     until("the end of the hook's child", async || system::has_ended(pid.trim().parse().unwrap()), |ended| *ended).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_is_neither_in_the_arguments_nor_in_the_environment_of_its_processes() {
+    let scratch = Scratch::new();
+    let seen = scratch.join("seen").display().to_string();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    let hook = format!(
+        "TOKEN=secret true; {{ tr \"\\0\" \" \" < /proc/$$/cmdline; env; }} > {seen}.new; mv {seen}.new {seen}"
+    );
+    let file = scratch.join("mainstay.toml");
+    std::fs::write(&file, format!("events.hook = '{hook}'")).unwrap();
+    node.args.push(format!("--config={}", file.display()));
+    node.start();
+    let text = until("the hook", async || std::fs::read_to_string(&seen), Result::is_ok).await.unwrap();
+    assert!(
+        text.starts_with("/bin/sh -c") && text.contains("MAINSTAY_HOOK_EVENT=") && !text.contains("TOKEN=secret"),
+        "{text}"
+    );
+}
