@@ -7,31 +7,35 @@ use jiff::{Span, SpanRelativeTo};
 
 /// Parses a duration such as `500ms`, `1h 30m`, `7d` or `PT10S`. A day has 24 hours.
 ///
-/// Returns `None` for a negative duration, and for months and years, which vary in length.
+/// Returns `None` for a negative duration, for months and years, which vary in length, and for a text that [`check_comma`] refuses.
 #[must_use]
 pub fn parse(text: &str) -> Option<Duration> {
     span(text)?.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
 }
 
-/// Parses any span of time, also a negative one.
+/// Parses any span of time, also a negative one. Returns `None` for a text that [`check_comma`] refuses.
 #[must_use]
 pub fn span(text: &str) -> Option<Span> {
+    check_comma(text).ok()?;
     text.trim().parse().ok()
 }
 
-/// Returns a warning for a duration like `1,800s`. It means 1.8 s here, but 1800 s in some countries.
-#[must_use]
-pub fn warning(text: &str) -> Option<String> {
-    let may_separate_thousands =
-        text.match_indices(',').filter_map(|(at, _)| text.split_at_checked(at)).any(|(before, after)| {
-            let whole = before.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
-            whole.starts_with(|c| c != '0') && after.bytes().skip(1).take_while(u8::is_ascii_digit).count() == 3
-        });
-    // In `00:00:10,500`, it cannot.
-    let span = span(text).filter(|_| may_separate_thousands && !text.contains(':'))?;
-    Some(format!(
-        "the comma in {text:?} is a decimal point, so this means {span:#}; write a point, or leave the comma out"
-    ))
+/// Refuses a duration like `1,800s`, which is 1800 s in some countries and 1.8 s in others.
+///
+/// # Errors
+/// Returns a message with both readings.
+pub fn check_comma(text: &str) -> Result<(), String> {
+    let separates_thousands = |(at, _): &(usize, &str)| {
+        let Some((before, after)) = text.split_at_checked(*at) else { return false };
+        let whole = before.rsplit(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+        whole.starts_with(|c| c != '0') && after.bytes().skip(1).take_while(u8::is_ascii_digit).count() == 3
+    };
+    // In `00:00:10,500`, the comma can only be a decimal point.
+    if text.contains(':') || !text.match_indices(',').any(|comma| separates_thousands(&comma)) {
+        return Ok(());
+    }
+    let [whole, fraction] = ["", "."].map(|instead| text.trim().replace(',', instead));
+    Err(format!("the comma in {text:?} has two readings; write {whole}, or {fraction} for a fraction"))
 }
 
 /// Rewrites the months and years of a duration as days, so that [`parse`] accepts it. A month has 31 days and a year has 366,
@@ -83,15 +87,14 @@ mod tests {
     }
 
     #[test]
-    fn a_comma_is_a_decimal_point_and_gets_a_warning_if_it_could_separate_thousands() {
-        for (text, warns) in [("1,500s", true), ("PT1,500S", true), ("1,5s", false), ("00:00:01,500", false)] {
+    fn a_comma_is_a_decimal_point_unless_it_could_separate_thousands() {
+        for text in ["1,5s", "1,5000s", "00:00:01,500", "1s, 500ms", "1.500s"] {
             assert_eq!(parse(text), Some(Duration::from_millis(1500)), "{text}");
-            assert_eq!(warning(text).is_some_and(|said| said.contains("means 1s 500ms")), warns, "{text}");
         }
-        assert_eq!(
-            ["0,500s", "1s,500ms", "7d,365 daily", "a:7401,127.0.0.1:7401"].map(warning),
-            [None, None, None, None]
-        );
+        for text in ["1,500s", "PT1,500S", "1h 10,000s", "1,500d", "1,000,000ms", "1,500s ago"] {
+            assert!(span(text).is_none() && check_comma(text).is_err(), "{text}");
+        }
+        assert!(check_comma("1,800s").unwrap_err().contains("write 1800s, or 1.800s"));
     }
 
     #[test]

@@ -7,7 +7,6 @@ mod backup;
 mod cluster;
 mod connect;
 mod data;
-mod doubtful;
 mod drill;
 mod failure;
 mod guess;
@@ -211,8 +210,7 @@ pub enum Command {
 /// Parses the command line, runs the command and reports its error.
 pub fn main() -> ExitCode {
     let mut command = paths::with_home(Cli::command());
-    let parsed =
-        command.try_get_matches_from_mut(std::env::args_os()).inspect(|matches| doubtful::warn(&command, matches));
+    let parsed = command.try_get_matches_from_mut(std::env::args_os());
     // A node would otherwise keep all help texts in memory.
     drop(command);
     let cli = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {

@@ -145,8 +145,8 @@ impl Builder {
     /// Says that the previous database of the repository is to be fenced, without waiting until it has closed or has been silent for a
     /// minute.
     ///
-    /// With [`Builder::open`], that one may still be running. With [`Builder::start`], the backups wait for the minute all the same
-    /// if it has written since the restore.
+    /// With [`Builder::open`], that one may still be running. If it has written or closed since a restore, the restored
+    /// directory takes over only with this option. With [`Builder::start`], the backups then wait for the minute all the same.
     pub fn take_over(self, is_gone: bool) -> Self {
         Self { decision: if is_gone { OperatorDecision::TakeOver } else { OperatorDecision::None }, ..self }
     }
@@ -241,10 +241,6 @@ impl Builder {
         schedule.warning().inspect(|warning| tracing::warn!("backups: the schedule {warning}"));
         let keep = self.keep.as_ref().filter(|text| *text != "all");
         let keep: Option<RetentionPolicy> = keep.map(|text| text.parse()).transpose().map_err(invalid("keep"))?;
-        // Nobody may read a warning, and the mistake would delete backups.
-        if let Some(warning) = keep.as_ref().and_then(RetentionPolicy::warning) {
-            return Err(invalid("keep")(warning.to_owned()));
-        }
         let invalid_url = |what: &str| Err(Error::Url { url: self.url.clone(), what: what.to_owned() });
         // It would be taken to start at the root.
         if self.url.strip_prefix("file:").is_some_and(|path| !path.starts_with('/')) {

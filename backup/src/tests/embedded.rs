@@ -258,7 +258,7 @@ fn options_are_checked_at_once_and_a_key_encrypts() {
         (Backups::builder(format!("file://{}", place.join("data/bucket").display())), "lost together"),
         (place.backups().schedule("daily"), "invalid schedule"),
         (place.backups().keep("a week"), "invalid keep"),
-        (place.backups().keep("6m"), "not months"),
+        (place.backups().keep("6m"), "6 months"),
         (place.backups().key_file(place.join("none")), "none"),
     ] {
         let error = builder.start(&db).unwrap_err().to_string();

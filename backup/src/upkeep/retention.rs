@@ -70,7 +70,6 @@ pub struct RetentionPolicy {
     text: String,
     any_moment: Duration,
     rules: Vec<(u32, Period, &'static str)>,
-    warning: Option<String>,
 }
 
 impl fmt::Display for RetentionPolicy {
@@ -88,7 +87,7 @@ impl FromStr for RetentionPolicy {
                 "{part:?} is not understood; write a time and numbers of backups, such as \"7d, 30 daily, 12 monthly\""
             )
         };
-        let mut policy = Self { text: String::new(), any_moment: Duration::ZERO, rules: Vec::new(), warning: None };
+        let mut policy = Self { text: String::new(), any_moment: Duration::ZERO, rules: Vec::new() };
         let mut terms: Vec<_> = text.trim().split(',').map(str::to_owned).collect();
         for term in &mut terms {
             let part = term.trim();
@@ -105,9 +104,10 @@ impl FromStr for RetentionPolicy {
             if !policy.any_moment.is_zero() {
                 return Err(format!("{part:?}: only one time is possible"));
             }
+            if let Some(n) = duration::bare_minutes(part) {
+                return Err(format!("\"{n}m\" could mean minutes or months; write \"{n} minutes\" or \"{n} months\""));
+            }
             policy.any_moment = time;
-            policy.warning = duration::bare_minutes(part)
-                .map(|n| format!("\"{n}m\" means minutes, not months; write \"{n} minutes\" or \"{n} months\""));
             *term = term.replace(part, &exact);
         }
         policy.text = terms.join(",");
@@ -120,12 +120,6 @@ fn before(now: CommitTs, time: Duration) -> CommitTs {
 }
 
 impl RetentionPolicy {
-    /// Returns a warning if the policy may keep far less than its author intended.
-    #[must_use]
-    pub fn warning(&self) -> Option<&str> {
-        self.warning.as_deref()
-    }
-
     /// Returns the time since which a timeline must have been used, or it counts as abandoned.
     pub(crate) fn used_since(&self, now: CommitTs) -> CommitTs {
         before(now, self.any_moment.saturating_add(GRACE).max(ABANDONED_AFTER))
@@ -359,14 +353,13 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_m_means_minutes_and_gets_a_warning() {
-        assert_eq!("6m".parse::<RetentionPolicy>().unwrap().any_moment, Duration::from_secs(360));
-        let warning = |text: &str| text.parse::<RetentionPolicy>().unwrap().warning;
+    fn a_bare_m_is_refused() {
+        let refusal = |text: &str| text.parse::<RetentionPolicy>().err();
         for text in ["6m", "6 m", "3 daily, 6m", "1y6m", "1mo 6m", "6m30s"] {
-            assert!(warning(text).unwrap().contains(r#""6 minutes" or "6 months""#), "{text}");
+            assert!(refusal(text).unwrap().contains(r#""6 minutes" or "6 months""#), "{text}");
         }
         for text in ["6min", "6 minutes", "6mo", "6 months", "1y 6min", "600ms", "6 monthly", "PT6M", "7d"] {
-            assert_eq!(warning(text), None, "{text}");
+            assert_eq!(refusal(text), None, "{text}");
         }
     }
 }

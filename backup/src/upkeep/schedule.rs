@@ -78,7 +78,7 @@ impl FromStr for Schedule {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let rule = match text.strip_prefix("every ") {
-            Some(time) => match duration::parse(time) {
+            Some(time) => match duration::check_comma(time).map(|()| duration::parse(time))? {
                 None => return Err(format!("{time:?} is not understood; write a time such as 30s, 15m, 6h or 7d")),
                 Some(time) if time < EVERY_MIN => return Err("the shortest possible time is 1 minute".to_owned()),
                 Some(time) => Rule::Every(time),

@@ -16,7 +16,7 @@ use crate::{GlobalArgs, output};
 #[derive(Clone, Debug, Args)]
 pub(crate) struct KeyArgs {
     /// File with the key of the repository, if it is encrypted
-    #[arg(long, value_name = "FILE", env = "MAINSTAY_KEY_FILE")]
+    #[arg(long, value_name = "FILE", env = mainstay_node::config::KEY_FILE_VARIABLE)]
     key_file: Option<PathBuf>,
 }
 

@@ -59,7 +59,7 @@ pub struct PruneArgs {
     #[arg(long)]
     dry_run: bool,
     /// What to keep: a window for point-in-time restore, and a number of hourly, daily, weekly, monthly or yearly backups
-    #[arg(long, value_name = "POLICY", env = "MAINSTAY__BACKUP__KEEP")]
+    #[arg(long, value_name = "POLICY")]
     pub(super) keep: Option<RetentionPolicy>,
     /// The repository.
     #[command(flatten)]
@@ -105,9 +105,6 @@ pub(crate) async fn prune(global: &GlobalArgs, args: PruneArgs) -> anyhow::Resul
         Some(policy) => policy,
         None => configured_policy(global, &repository).await?,
     };
-    if let Some(warning) = policy.warning() {
-        output::eprint(format!("warning: {warning}"));
-    }
     // A prune that fails halfway prints no result.
     if global.output == OutputFormat::Table && !args.dry_run {
         output::eprint(format!("pruning {} with the policy {policy}", repository.url()));

@@ -103,7 +103,7 @@ struct Report {
 pub(crate) async fn run(global: &GlobalArgs, args: DoctorArgs) -> anyhow::Result<Exit> {
     let layers = args.config.layers(&global.tls)?;
     let config = Config::new(&layers)?;
-    layers.warnings().chain(config.warnings()).for_each(|warning| output::eprint(format!("warning: {warning}")));
+    config.warnings().iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
     let env = Env::real();
     let mut findings = Vec::new();
     let data = data_directory(&env, &config.data);

@@ -84,7 +84,7 @@ pub(crate) fn run(global: &GlobalArgs, command: ConfigCommand) -> anyhow::Result
 /// Returns the configuration, and prints its warnings.
 fn check(layers: &ConfigLayers) -> anyhow::Result<Config> {
     let config = Config::without_data(layers)?;
-    for warning in layers.warnings().chain(config.warnings()) {
+    for warning in config.warnings() {
         output::eprint(format!("warning: {warning}"));
     }
     Ok(config)

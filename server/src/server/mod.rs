@@ -56,7 +56,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ServerArgs) -> anyhow::Result
     if let Some(note) = crate::UNOPTIMIZED {
         tracing::info!(target: "mainstay::cli::server", "{note}");
     }
-    for note in layers.warnings().chain(config.warnings()) {
+    for note in config.warnings() {
         tracing::warn!(target: "mainstay::cli::server", "{note}");
     }
     mainstay_node::console::serve_runbooks(crate::observe::runbook::PAGES);

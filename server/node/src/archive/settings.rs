@@ -12,10 +12,11 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_backup::catalog::settings::{KEY, SettingsRecord};
+use mainstay_backup::catalog::settings::{KEY, SCHEDULE, SettingsRecord};
 use mainstay_backup::evidence::recovery::Recovery;
 use mainstay_backup::supervisor::known_repository::RepositoryLocation;
-use mainstay_backup::{Key, Repository};
+use mainstay_backup::upkeep::retention::RetentionPolicy;
+use mainstay_backup::{Key, Repository, duration};
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Store;
@@ -94,7 +95,19 @@ impl StoredSettings {
     /// Returns a setting that is a duration, unless it is turned off.
     #[must_use]
     pub fn duration(&self, path: &str) -> Option<Duration> {
-        mainstay_backup::duration::parse(self.text(path))
+        duration::parse(self.text(path))
+    }
+
+    /// Returns the values as a node accepts them. Older releases have stored a schedule like `every 1,500h`, and read its comma as a
+    /// decimal point.
+    fn readable_values(&self) -> TextValues {
+        let mut values = self.values.clone();
+        if let Some(schedule) = values.get_mut(SCHEDULE)
+            && schedule.strip_prefix("every ").is_some_and(|time| duration::check_comma(time).is_err())
+        {
+            *schedule = schedule.replace(',', ".");
+        }
+        values
     }
 
     fn text(&self, path: &str) -> &str {
@@ -162,7 +175,7 @@ impl OwnSettings {
     }
 
     fn merge(&self, stored: Option<&StoredSettings>) -> TextValues {
-        let mut values = stored.map(|s| s.values.clone()).unwrap_or_default();
+        let mut values = stored.map(StoredSettings::readable_values).unwrap_or_default();
         values.extend(self.values.clone());
         values.retain(|path, text| text != default_text(path));
         values
@@ -234,6 +247,11 @@ impl OwnSettings {
     }
 }
 
+/// Says why a node refuses a retention policy that an older release has stored, such as `6m`.
+fn policy_problem(text: &str) -> Option<String> {
+    text.parse::<RetentionPolicy>().err()
+}
+
 fn shown(text: &str) -> String {
     if text.is_empty() { "none".to_owned() } else { format!("{text:?}") }
 }
@@ -296,10 +314,11 @@ impl BackupSettings {
         let values = &self.active.borrow().values;
         let lacking = POLICIES.iter().filter(|(path, url)| self.own.lacks_policy(path) && values.contains_key(*url));
         let note = |(path, _): &(&str, &str)| {
+            let text = values.get(*path)?;
+            let why = policy_problem(text)
+                .map_or("the primary does not set it; set it".to_owned(), |problem| format!("{problem}. Set that"));
             Some(format!(
-                "the stored {path} = {:?} deletes nothing, because the primary does not set it; set it on every node, or set it to \
-                 \"all\" to keep everything",
-                values.get(*path)?
+                "the stored {path} = {text:?} deletes nothing, because {why} on every node, or set it to \"all\" to keep everything"
             ))
         };
         lacking.filter_map(note).collect()
@@ -347,5 +366,20 @@ mod tests {
         let stored = stored(&[(KEEP, "1d"), (COPY_KEEP, "9d"), ("recovery.rto", "15m")]);
         let BackupConfig { keep, copy_keep, rto, .. } = own.activate(own.merge(Some(&stored))).unwrap().backups;
         assert_eq!((keep, copy_keep, rto), (None, "30d".parse().ok(), Some(Duration::from_secs(900))));
+    }
+
+    #[test]
+    fn stored_values_with_two_readings_still_parse_and_prune_nothing() {
+        let config = Config::without_data(&crate::config::ConfigLayers::defaults()).unwrap();
+        let own = OwnSettings::new(&config, Arc::new(crate::host::RealRepositoryOpener)).unwrap();
+        let stored = stored(&[(REPOSITORY, "s3://b/p"), (KEEP, "6m"), (SCHEDULE, "every 1,500h")]);
+        let active = own.activate(own.merge(Some(&stored))).unwrap();
+        assert_eq!((&active.backups.keep, active.backups.schedule.to_string().as_str()), (&None, "every 1.500h"));
+        let (storing, difference) = Default::default();
+        let settings = BackupSettings { own, active: watch::Sender::new(Arc::new(active)), storing, difference };
+        assert!(settings.notes()[0].contains("deletes nothing, because \"6m\" could mean minutes or months"));
+
+        assert_eq!(stored.flags("s3://b/p"), " --set 'backup.schedule=every 1.500h'");
+        assert!(stored.omissions("s3://b/p").unwrap().contains("6 months"));
     }
 }

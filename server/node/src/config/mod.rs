@@ -24,7 +24,7 @@ pub use rules::loopback_only;
 pub use schema::{ConfigKey, Flag};
 pub use settings::{BackupConfig, Config, KEYS};
 pub use shared::{COPY, COPY_KEEP, KEEP, REPOSITORY, TextValues, default_text};
-pub use sources::{ConfigLayers, SourcedValue};
+pub use sources::{ConfigLayers, KEY_FILE_VARIABLE, SourcedValue};
 pub use syntax::parse_timeline;
 
 impl Config {
@@ -73,10 +73,7 @@ impl Config {
     /// Returns a warning for each value that is valid, but probably not what the operator means.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
-        let policies = [(KEEP, &self.backups.keep), (COPY_KEEP, &self.backups.copy_keep)];
-        let policies =
-            policies.into_iter().filter_map(|(path, keep)| Some(format!("{path}: {}", keep.as_ref()?.warning()?)));
-        policies.chain(self.backups.schedule.warning().map(|warning| format!("backup.schedule: {warning}"))).collect()
+        self.backups.schedule.warning().map(|warning| format!("backup.schedule: {warning}")).into_iter().collect()
     }
 
     /// Returns all values that are set, by key and without secrets.
@@ -190,6 +187,11 @@ mod tests {
             ("[backup]\nschedule = 'daily'", "backup.schedule", "every 6h"),
             ("[node]\nreplace_data = 'true'", "node.replace_data", "16 hexadecimal digits"),
             ("[backup]\nkeep = '30 days ago'", "backup.keep", "30 daily"),
+            ("[backup]\nkeep = '6m'", "backup.keep", "6 months"),
+            ("[copy]\nkeep = '7 daily, 6m'", "copy.keep", "6 months"),
+            ("[backup]\nschedule = 'every 1,500m'", "backup.schedule", "two readings"),
+            ("[archive]\ninterval_ms = '1,500s'", "archive.interval_ms", "two readings"),
+            ("[link]\nrpo = '1,500s'", "link.rpo", "two readings"),
             ("[copy]\nrepository = 'file:///c'", "copy.repository", "set archive.repository"),
             ("[archive]\nrepository = 'file:///r'\n[recovery]\nrto = '1 month'", "recovery.rto", "15m"),
             ("[recovery]\nenforce_rpo = true", "recovery.enforce_rpo", "set recovery.rpo"),

@@ -18,6 +18,10 @@ pub struct SourcedValue {
     pub origin: ValueOrigin,
 }
 
+/// The variable from which all commands take the key of a repository. A node that ignored it would upload its data unencrypted.
+pub const KEY_FILE_VARIABLE: &str = "MAINSTAY_KEY_FILE";
+const KEY_FILE: &str = "archive.key_file";
+
 /// Maximum size of a configuration file in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -25,8 +29,6 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct ConfigLayers {
     values: BTreeMap<&'static str, SourcedValue>,
-    /// What to tell the user about variables that have no effect.
-    notes: Vec<String>,
 }
 
 impl ConfigLayers {
@@ -35,16 +37,7 @@ impl ConfigLayers {
     pub fn defaults() -> Self {
         let value = |text: &str| SourcedValue { text: text.to_owned(), origin: ValueOrigin::Default };
         let values = KEYS.iter().filter_map(|k| Some((k.path, value(k.default?)))).collect();
-        Self { values, notes: Vec::new() }
-    }
-
-    /// Returns a warning for each variable that has no effect, and each duration that may not mean what its author intended.
-    pub fn warnings(&self) -> impl Iterator<Item = String> {
-        self.notes.iter().cloned().chain(self.values.iter().filter_map(|(path, value)| {
-            // A schedule has this word before its duration.
-            let warning = mainstay_backup::duration::warning(value.text.trim().trim_start_matches("every "))?;
-            Some(format!("{path}: {warning}"))
-        }))
+        Self { values }
     }
 
     /// Returns the value of a key, if any layer has one.
@@ -137,18 +130,20 @@ impl ConfigLayers {
         Ok(())
     }
 
-    /// Adds the variables `MAINSTAY__SECTION__KEY`, which override earlier layers. Ignores other variables.
+    /// Adds the variables `MAINSTAY__SECTION__KEY`, which override earlier layers.
     ///
     /// # Errors
-    /// `UnknownKey`: a variable has the prefix but does not match a key.
+    /// `UnknownKey`: a variable has the prefix but does not match a key, or differs from that of a key only in its underscores.
+    /// A node must not run without a setting that its operator believes to be in effect.
     pub fn add_environment(
         &mut self,
         variables: impl IntoIterator<Item = (String, String)>,
     ) -> Result<(), ConfigError> {
         for (name, text) in variables {
             let Some(rest) = name.strip_prefix(VARIABLE_PREFIX) else {
-                self.notes.extend(meant_for(&name).map(|right| format!("{name} sets nothing; did you mean {right}?")));
-                continue;
+                let Some(right) = meant_for(&name) else { continue };
+                let origin = ValueOrigin::Environment(name.clone());
+                return Err(ConfigError::UnknownKey { key: name, origin, nearest: Some(right) });
             };
             let path = rest.to_lowercase().replacen("__", ".", 1);
             match self.set(&path, text, ValueOrigin::Environment(name.clone())) {
@@ -160,6 +155,14 @@ impl ConfigLayers {
             }
         }
         Ok(())
+    }
+
+    /// Uses the key that [`KEY_FILE_VARIABLE`] names, unless a layer has named another one. Call this after the last layer.
+    pub fn fall_back_on_key_file(&mut self, file: &str) {
+        if !self.is_set(KEY_FILE) {
+            let origin = ValueOrigin::Environment(KEY_FILE_VARIABLE.to_owned());
+            self.values.insert(KEY_FILE, SourcedValue { text: file.to_owned(), origin });
+        }
     }
 }
 
@@ -250,15 +253,30 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_with_single_underscores_gets_a_warning() {
-        let mut l = ConfigLayers::defaults();
-        let names = ["MAINSTAY_RECOVERY_RPO", "MAINSTAY_NODE__ID", "MAINSTAY_TLS_CERT", "MAINSTAY_ENDPOINTS"];
-        l.add_environment(names.map(|name| (name.to_owned(), "2".to_owned()))).unwrap();
-        let expected = [
-            "MAINSTAY_RECOVERY_RPO sets nothing; did you mean MAINSTAY__RECOVERY__RPO?",
-            "MAINSTAY_NODE__ID sets nothing; did you mean MAINSTAY__NODE__ID?",
-        ];
-        assert_eq!(l.warnings().collect::<Vec<_>>(), expected);
+    fn a_variable_with_single_underscores_is_refused() {
+        let refusal = |name: &str| ConfigLayers::defaults().add_environment([(name.to_owned(), "2".to_owned())]).err();
+        for key in KEYS.iter().filter(|key| key.section() != "tls") {
+            let error = refusal(&key.variable().replace("__", "_")).unwrap().to_string();
+            assert!(error.ends_with(&format!("did you mean `{}`?", key.variable())), "{error}");
+        }
+        assert!(refusal("MAINSTAY_NODE__ID").is_some());
+        // Kubernetes sets the last three for a service named mainstay.
+        let others = ["TLS_CERT", "ENDPOINTS", "KEY_FILE", "PORT", "SERVICE_HOST", "PORT_7400_TCP_ADDR"];
+        for name in others {
+            assert!(refusal(&format!("MAINSTAY_{name}")).is_none(), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_key_of_the_commands_applies_unless_the_node_has_its_own() {
+        for (toml, expected) in
+            [("", "shell.key"), ("archive.key_file = ''", "shell.key"), ("archive.key_file = 'own'", "own")]
+        {
+            let mut l = ConfigLayers::defaults();
+            l.add_toml(toml, "f").unwrap();
+            l.fall_back_on_key_file("shell.key");
+            assert_eq!(l.text(KEY_FILE), expected, "{toml}");
+        }
     }
 
     #[test]

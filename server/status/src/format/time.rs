@@ -41,8 +41,8 @@ pub fn parse_moment(text: &str) -> Result<u64, String> {
     parse_moment_at(text, Timestamp::now())
 }
 
-/// Parses the start or the end of a period as [`parse_moment`] does. Any duration counts back from now, also `+15m`, and one
-/// that reaches back before 1970 includes everything.
+/// Parses the start or the end of a period as [`parse_moment`] does. A duration that reaches back before 1970
+/// includes everything.
 ///
 /// # Errors
 /// Returns the accepted forms.
@@ -51,19 +51,13 @@ pub fn parse_since(text: &str) -> Result<u64, String> {
 }
 
 fn parse_since_at(text: &str, now: Timestamp) -> Result<u64, String> {
-    // 06:42:19 is a valid duration, but users mean a time of day.
-    let span = mainstay_backup::duration::span(text).filter(|_| !text.contains(':'));
+    // 06:42:19 and +15m are valid durations, but users mean a time of day, and a time in the future.
+    let counts_back = !text.contains(':') && !text.trim().starts_with('+');
+    let span = mainstay_backup::duration::span(text).filter(|_| counts_back);
     match span.and_then(|span| span.abs().to_duration(SpanRelativeTo::days_are_24_hours()).ok()) {
         Some(ago) => Ok(micros(now)?.saturating_sub(ago.as_micros().try_into().unwrap_or(u64::MAX))),
         None => parse_moment_at(text, now),
     }
-}
-
-/// Returns a warning if an accepted time may not mean what its author intended.
-#[must_use]
-pub fn warning(text: &str) -> Option<String> {
-    let counts_back = |ago| format!("{text:?} means {ago} ago, not a time in the future; leave the + out");
-    mainstay_backup::duration::warning(text).or_else(|| text.trim().strip_prefix('+').map(counts_back))
 }
 
 /// Parses the time of a failure as [`parse_moment`] does. It cannot be in the future.
@@ -145,6 +139,7 @@ fn parse_moment_at(text: &str, now: Timestamp) -> Result<u64, String> {
         return micros(at);
     }
     let accepted = "expected a time such as \"2026-11-23 10:00 UTC\", 2026-11-23, yesterday, -15m, \"10 minutes ago\" or @UNIXTIME";
+    mainstay_backup::duration::check_comma(text)?;
     let span = mainstay_backup::duration::span(text).ok_or(accepted)?;
     let offset = span.to_duration(SpanRelativeTo::days_are_24_hours());
     let offset = offset.map_err(|_| format!("{text:?}: months and years vary in length; use days"))?;
@@ -254,6 +249,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// Returns the accepted forms.
 pub fn parse_duration_or_zero(text: &str) -> Result<Duration, String> {
+    mainstay_backup::duration::check_comma(text)?;
     match mainstay_backup::duration::parse(text) {
         Some(duration) => Ok(duration),
         None if mainstay_backup::duration::parse(&format!("{text}s")).is_some() && text.parse::<f64>().is_ok() => {
@@ -270,6 +266,7 @@ const EXPECTED: &str = "expected a duration such as 500ms, 1.5s, 15m, 1h 30m or 
 /// # Errors
 /// Returns the accepted forms, or the range.
 pub fn parse_units(text: &str, unit: Duration, range: RangeInclusive<u64>) -> Result<u64, String> {
+    mainstay_backup::duration::check_comma(text)?;
     let units = match text.trim().parse::<u64>() {
         Ok(units) => u128::from(units),
         Err(_) => match mainstay_backup::duration::parse(text).ok_or(EXPECTED)?.as_nanos() {
@@ -370,11 +367,13 @@ mod tests {
     }
 
     #[test]
-    fn a_period_counts_any_duration_back_from_now() {
+    fn a_period_counts_a_duration_back_from_now_unless_it_has_two_readings() {
         let now: Timestamp = "2026-11-23T10:00:00Z".parse().unwrap();
-        for text in ["15m", "+15m", "-15m", "15 minutes ago", "15,000m", "09:45Z"] {
+        for text in ["15m", "-15m", "15 minutes ago", "15,0m", "09:45Z"] {
             assert_eq!(parse_since_at(text, now).map(utc_seconds).as_deref(), Ok("2026-11-23T09:45:00Z"), "{text}");
-            assert_eq!(warning(text).is_some(), text.contains(['+', ',']), "{text}");
+        }
+        for (text, advice) in [("+15m", "write -15m"), (" +15m", "write -15m"), ("15,000m", "write 15000m")] {
+            assert!(parse_since_at(text, now).unwrap_err().contains(advice), "{text}");
         }
         assert_eq!(parse_since_at("36500d", now), Ok(0));
         assert!(parse_since_at("06:42:19", now).unwrap_err().contains("append Z"));

@@ -112,3 +112,16 @@ async fn a_node_with_a_replaced_key_warns_after_its_next_base_backup() {
     node.archived("with the new key").await;
     node.attention(&[]).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_uploads_nothing_unencrypted_while_a_variable_names_a_key() {
+    let scratch = Scratch::new();
+    let (key, _) = create_key(&scratch, "backup.key");
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
+    node.env = vec![("MAINSTAY_ARCHIVE_KEY_FILE".to_owned(), key.clone())];
+    check_refusal(&node.command().output().unwrap(), "single underscores", 2, &["MAINSTAY__ARCHIVE__KEY_FILE"]);
+    node.env = vec![("MAINSTAY_KEY_FILE".to_owned(), key)];
+    node.start();
+    node.archived(SECRET).await;
+    check_refusal(&mainstay(&["backup", "list", "--repository", &scratch.bucket()]), "no key", 1, &["is encrypted"]);
+}

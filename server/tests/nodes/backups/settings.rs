@@ -61,39 +61,34 @@ async fn a_retention_policy_applies_only_to_its_repository_and_only_while_the_pr
     };
     let prune =
         |node: &TestNode, url: &str| node.run(&["backup", "prune", "--dry-run", "--repository", url, "-o", "json"]);
-    assert!(!restart(&mut node, &["backup.keep=6m", "copy.keep=6 months"]).await.contains("retention_unapplied"));
-    for (url, policy, warns) in [(&bucket, "6m", true), (&copy, "186d", false)] {
-        let out = prune(&node, url);
-        assert_eq!(serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap()["policy"], policy);
-        assert_eq!(String::from_utf8_lossy(&out.stderr).contains("6 months"), warns, "{out:?}");
+    assert!(!restart(&mut node, &["backup.keep=6h", "copy.keep=6 months"]).await.contains("retention_unapplied"));
+    for (url, policy) in [(&bucket, "6h"), (&copy, "186d")] {
+        assert_eq!(serde_json::from_slice::<serde_json::Value>(&prune(&node, url).stdout).unwrap()["policy"], policy);
     }
-    assert!(node.log().contains("backup.keep: \"6m\" means minutes"), "{}", node.log());
 
     // The second start shows that the note outlasts a restart.
     for _ in 0..2 {
         let notes = restart(&mut node, &[]).await;
         assert!(notes.contains("the stored backup.keep") && notes.contains("the stored copy.keep"), "{notes}");
     }
-    assert!(node.log().contains("the stored backup.keep = \"6m\" deletes nothing"), "{}", node.log());
+    assert!(node.log().contains("the stored backup.keep = \"6h\" deletes nothing"), "{}", node.log());
     check_refusal(&node.run(&["backup", "prune"]), "a prune", 2, &["backup.keep", "--keep"]);
     let data = scratch.join("restored").display().to_string();
     let said = succeed(&["restore", "--repository", &bucket, "--data", &data, "--to-latest"]);
     assert!(!said.contains(".keep"), "{said}");
 
     restart(&mut node, &["backup.keep=all", "copy.keep=all"]).await;
-    until("the change", async || node.log(), |log| log.contains("backup.keep from \"6m\" to none")).await;
+    until("the change", async || node.log(), |log| log.contains("backup.keep from \"6h\" to none")).await;
     assert!(!restart(&mut node, &[]).await.contains("retention_unapplied"));
 }
 
 #[test]
-fn the_commands_for_the_configuration_warn_about_a_bare_m() {
+fn the_commands_for_the_configuration_refuse_a_bare_m() {
     let scratch = Scratch::new();
     let file = scratch.join("node.toml").display().to_string();
     std::fs::write(&file, "copy.keep = '6m'").unwrap();
     for command in [&["config", "check", &file][..], &["config", "print", "--config", &file]] {
-        let out = mainstay(command);
-        let said = String::from_utf8_lossy(&out.stderr);
-        assert!(out.status.success() && said.starts_with("warning: copy.keep") && said.contains("6 months"), "{out:?}");
+        check_refusal(&mainstay(command), command[1], 2, &["copy.keep", "6 months"]);
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_replication::rule::{CommitRule, Mode};
 use mainstay_status::format::text::shell_word;
 
-use super::StoredSettings;
+use super::{StoredSettings, policy_problem};
 use crate::config::{COPY, COPY_KEEP, KEEP, REPOSITORY, default_text};
 
 /// Which repository of the old cluster a URL names.
@@ -50,6 +50,7 @@ impl StoredSettings {
         let flag = |(path, text): (&String, &String)| {
             let path = match (path.as_str(), source) {
                 _ if self.unapplied.contains(path) => return None,
+                (KEEP | COPY_KEEP, _) if policy_problem(text).is_some() => return None,
                 (KEEP | COPY_KEEP, Source::First) => path,
                 (COPY_KEEP, Source::Copy) => KEEP,
                 (KEEP | COPY_KEEP | REPOSITORY | COPY, _) => return None,
@@ -57,7 +58,8 @@ impl StoredSettings {
             };
             Some(format!(" --set '{path}={text}'"))
         };
-        copy.into_iter().chain(self.values.iter().filter_map(flag)).chain(self.interval_flag()).collect()
+        let values = self.readable_values();
+        copy.into_iter().chain(values.iter().filter_map(flag)).chain(self.interval_flag()).collect()
     }
 
     /// Returns a flag that shortens the archive interval if the RPO needs it. A node rejects an RPO below four
@@ -71,6 +73,15 @@ impl StoredSettings {
     /// Says where [`Self::flags`] differ from what the old cluster had.
     #[must_use]
     pub fn omissions(&self, url: &str) -> Option<String> {
+        let refused = [KEEP, COPY_KEEP].into_iter().filter_map(|path| {
+            let problem = policy_problem(self.values.get(path)?)?;
+            Some(format!("the command leaves {path} out, because {problem}"))
+        });
+        let notes: Vec<_> = self.omitted_repositories(url).into_iter().chain(refused).collect();
+        (!notes.is_empty()).then(|| notes.join("; "))
+    }
+
+    fn omitted_repositories(&self, url: &str) -> Option<String> {
         let (first, copy) = (self.values.get(REPOSITORY)?, self.values.get(COPY));
         match self.source(url) {
             Source::First => (copy.is_some() && self.copy_key_id != self.key_id)

@@ -150,7 +150,7 @@ fn condition(json: JsonCondition) -> Result<Condition, String> {
 fn change(json: JsonOperation) -> Result<(Vec<u8>, KeyOperation), String> {
     let key = bytes("key", json.key, json.key_base64)?.filter(|key| !key.is_empty());
     let key = key.ok_or("the key is missing or empty")?;
-    let ttl = json.ttl.as_deref().map(super::query::parse_duration).transpose()?;
+    let ttl = json.ttl.as_deref().map(mainstay_status::format::time::parse_duration).transpose()?;
     let change = match (json.op, bytes("value", json.value, json.value_base64)?, ttl, json.by) {
         (Op::Put, Some(value), ttl, None) => KeyOperation::Put(value, ttl),
         (Op::Put, ..) => return Err("a put takes key, value and optionally ttl".into()),

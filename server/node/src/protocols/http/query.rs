@@ -72,7 +72,7 @@ impl QueryParameters {
 
     /// Returns a duration such as `5s`.
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Failure> {
-        self.get(name, parse_duration)
+        self.get(name, time::parse_duration)
     }
 
     /// Returns a whole number.
@@ -82,7 +82,7 @@ impl QueryParameters {
 
     /// Returns a time such as `2h` ago, in microseconds since the Unix epoch.
     pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, Failure> {
-        self.get(name, |text| time::parse_since(text).inspect(|_| warn_once(time::warning(text))))
+        self.get(name, time::parse_since)
     }
 }
 
@@ -93,18 +93,6 @@ impl fmt::Display for QueryParameters {
             write!(f, "{}{name}={value}", if n == 0 { "" } else { "&" })?;
         }
         Ok(())
-    }
-}
-
-pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
-    time::parse_duration(text).inspect(|_| warn_once(mainstay_backup::duration::warning(text)))
-}
-
-/// Logs only the first doubtful value, so that clients cannot flood the log.
-fn warn_once(warning: Option<String>) {
-    static WARNED: std::sync::Once = std::sync::Once::new();
-    if let Some(warning) = warning {
-        WARNED.call_once(|| tracing::warn!("in an HTTP request, {warning}"));
     }
 }
 
