@@ -87,18 +87,30 @@ pub(crate) async fn warn(global: &GlobalArgs, repository: &Repository) {
     }
 }
 
-/// Checks a repository before a change, and warns like [`warn`]. Fails if the user has typed only the cluster, and an
-/// environment variable names a repository without its timeline.
+/// Checks a repository before a change. Fails if it lacks the timeline of the cluster that the user has named. If that cluster does not
+/// answer, only a repository that the user has typed may change.
 pub(super) async fn check_change(global: &GlobalArgs, repository: &Repository) -> anyhow::Result<()> {
-    let found = mismatch(global, repository).await.inspect_err(|e| {
-        output::eprint(format!("warning: cannot check whether {} belongs to the cluster: {e}", repository.url()));
-    });
-    let Ok(Some(RepositoryMismatch { why, has_timeline })) = found else { return Ok(()) };
-    if !has_timeline && has_flag("--endpoints") && !has_flag("--repository") {
-        let next = "that URL comes from MAINSTAY_REPOSITORY; unset it, or name the repository that you mean with --repository URL";
-        return Err(Hint { what: why, next: next.to_owned(), exit: Exit::Failed }.into());
-    }
-    output::eprint(format!("warning: {why}"));
+    let refusal = |what, next: &str| Err(Hint { what, next: next.to_owned(), exit: Exit::Failed }.into());
+    let warning = match mismatch(global, repository).await {
+        Ok(None) => return Ok(()),
+        Ok(Some(RepositoryMismatch { why, has_timeline: true })) => why,
+        Ok(Some(RepositoryMismatch { why, .. })) => {
+            let next = "name the repository that you mean with --repository URL, and its own cluster with --endpoints; if that cluster is \
+                        gone, leave --endpoints out, and unset MAINSTAY_ENDPOINTS";
+            return refusal(why, next);
+        }
+        Err(error) => {
+            let what = format!("cannot check whether {} belongs to the cluster: {error}", repository.url());
+            if !has_flag("--repository") {
+                return refusal(
+                    what,
+                    "that URL comes from MAINSTAY_REPOSITORY; if you mean it, pass it with --repository URL",
+                );
+            }
+            what
+        }
+    };
+    output::eprint(format!("warning: {warning}"));
     Ok(())
 }
 

@@ -101,8 +101,17 @@ async fn no_command_takes_a_repository_for_that_of_another_cluster() {
         for args in [&["prune"][..], &["prune", "--repository", &url], &["prune", "--keep", "1d"], &["unpin", "kept"]] {
             check_refusal(&run(clone, &[&["backup"], args].concat()), args[0], 1, &[says, &url]);
         }
-        let explicit = ["backup", "prune", "--dry-run", "--keep", "1d", "--repository", &url];
-        for args in [&["backup", "list"][..], &["backup", "verify"], &["report", &dir], &explicit] {
+        for more in [&[][..], &["--repository", &url]] {
+            let mut prune = std::process::Command::new(BINARY);
+            prune.env("MAINSTAY_REPOSITORY", &url).env("MAINSTAY_ENDPOINTS", &clone.client);
+            check_refusal(
+                &prune.args(["backup", "prune", "--keep", "1d"]).args(more).output().unwrap(),
+                "prune",
+                1,
+                &[says],
+            );
+        }
+        for args in [&["backup", "list"][..], &["backup", "verify"], &["report", &dir]] {
             for (node, warns) in [(&*clone, true), (&production, false)] {
                 let out = run(node, args);
                 assert!(
@@ -123,7 +132,13 @@ async fn no_command_takes_a_repository_for_that_of_another_cluster() {
     let out = prune.args(["--keep", "1d"]).output().unwrap();
     assert!(out.status.success() && String::from_utf8_lossy(&out.stderr).contains("warning: "), "{out:?}");
     production.stop();
-    let out = run(&production, &["backup", "unpin", "kept"]);
+    check_refusal(
+        &run(&production, &["backup", "unpin", "kept"]),
+        "unpin",
+        1,
+        &["cannot check whether", "--repository"],
+    );
+    let out = run(&production, &["backup", "unpin", "kept", "--repository", &url]);
     assert!(out.status.success() && String::from_utf8_lossy(&out.stdout).contains(&url), "{out:?}");
     assert!(String::from_utf8_lossy(&out.stderr).contains("cannot check whether"), "{out:?}");
 }
