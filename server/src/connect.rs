@@ -138,7 +138,7 @@ pub(super) async fn read_options(client: &Client, args: ReadArgs) -> anyhow::Res
     let any_node = if args.stale { Consistency::Stale } else { Consistency::Primary };
     let consistency = args.max_lag.map_or(any_node, Consistency::MaxLag);
     let at_lsn = match args.at {
-        Some(moment) => find_moment(client, moment).await?.0,
+        Some(moment) => find_moment(client, moment).await?.lsn,
         None => 0,
     };
     Ok(ReadOptions { consistency, at_lsn })
@@ -155,26 +155,40 @@ pub(super) fn warn_if_future(time_us: u64) -> bool {
     is_future
 }
 
-/// Returns the LSN of a moment, and whether the moment is in the future. A future moment stands for the present.
-pub(super) async fn find_moment(client: &Client, moment: Moment) -> anyhow::Result<(u64, bool)> {
+/// The position of a moment in the log.
+pub(super) struct FoundMoment {
+    pub(super) lsn: u64,
+    /// A future moment stands for the present.
+    pub(super) is_future: bool,
+    /// Whether the moment is a time, and the time of the cluster is known to be wrong.
+    pub(super) is_doubtful: bool,
+}
+
+/// Returns the position of a moment.
+pub(super) async fn find_moment(client: &Client, moment: Moment) -> anyhow::Result<FoundMoment> {
     match moment {
         Moment::Lsn(lsn) => {
             if lsn.abs_diff(time::now_us() / 1_000_000) < 30 * 86_400 {
                 super::output::eprint(format!("{lsn} is read as an LSN; for a Unix time, write @{lsn}"));
             }
-            Ok((lsn, false))
+            Ok(FoundMoment { lsn, is_future: false, is_doubtful: false })
         }
         Moment::Time(us) => {
             // Not every user may see the status.
             let findings = status::ClusterOverview::new(&status::ask(client).await).findings;
-            if let Some(differs) = findings.into_iter().find(|f| f.kind == status::Kind::TimeDiffers).map(|f| f.text) {
+            let differs = findings.into_iter().find(|f| f.kind == status::Kind::TimeDiffers).map(|f| f.text);
+            if let Some(differs) = &differs {
                 super::output::eprint(format!("warning: this may be another moment than you mean, because {differs}"));
             }
             // If the time of the cluster is ahead, a later write may show that the moment has passed there.
             let newest = client.lsn_at(0).await?;
             match client.lsn_at(us).await? {
                 0 => anyhow::bail!("there was no data yet at {}; choose a later time", time::utc(us)),
-                lsn => Ok((lsn, lsn >= newest && warn_if_future(us))),
+                lsn => Ok(FoundMoment {
+                    lsn,
+                    is_future: lsn >= newest && warn_if_future(us),
+                    is_doubtful: differs.is_some(),
+                }),
             }
         }
     }

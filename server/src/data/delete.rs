@@ -23,7 +23,7 @@ const PART_BYTES: usize = 1 << 20;
 
 /// Delete a key, or all keys in a range
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["key", "prefix", "range"]))]
+#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["key", "prefix", "range", "all"]))]
 #[command(after_help = "\
 Examples:
   mainstay delete greeting
@@ -36,9 +36,12 @@ pub struct DeleteArgs {
     /// The keys.
     #[command(flatten)]
     keys: KeysArgs,
-    /// Delete all keys from START up to but not including END; an empty END means the end of the keyspace
+    /// Delete all keys from START up to but not including END
     #[arg(long, num_args = 2, value_names = ["START", "END"], conflicts_with_all = ["key", "prefix"])]
     range: Option<Vec<String>>,
+    /// Delete all keys; with --range, let an empty START or END stand for that end of the keyspace
+    #[arg(long, conflicts_with_all = ["key", "prefix"])]
+    all: bool,
     /// Conditions for the delete.
     #[command(flatten)]
     conditions: ConditionArgs,
@@ -72,11 +75,16 @@ pub(crate) async fn run(global: &GlobalArgs, args: DeleteArgs) -> anyhow::Result
             if !last.is_empty() && last <= first {
                 return Err(usage(format!("--range: END {end:?} is not after START {start:?}")));
             }
+            if (first.is_empty() || last.is_empty()) && !args.all {
+                let text = "--range: START or END is empty; if it comes from a variable, check that it is set. To delete all keys up to \
+                            that end of the keyspace, add --all";
+                return Err(usage(text));
+            }
             (first, last, Some(format!("Delete all keys from {start:?} up to {end:?}?")))
         }
         Some(_) => return Err(usage("give --range only once")),
         None => {
-            let keys = args.keys.keys()?;
+            let keys = args.keys.keys_to_change(args.all)?;
             keys.advice().into_iter().for_each(output::eprint);
             let (start, end) = keys.range(notation)?;
             let question = match keys {

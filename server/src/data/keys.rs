@@ -50,6 +50,20 @@ impl KeysArgs {
         self.key.is_some() || self.prefix.is_some()
     }
 
+    /// Returns the keys for a command that changes them. An unset variable in a script is an empty prefix, so only `--all` selects
+    /// all keys.
+    pub(super) fn keys_to_change(&self, all: bool) -> anyhow::Result<KeySelection<'_>> {
+        if all {
+            return Ok(KeySelection::Prefix(""));
+        }
+        match self.keys()? {
+            KeySelection::Prefix("") => Err(usage(
+                "the prefix is empty; if it comes from a variable, check that it is set. For all keys, pass --all instead",
+            )),
+            keys => Ok(keys),
+        }
+    }
+
     pub(super) fn keys(&self) -> anyhow::Result<KeySelection<'_>> {
         match (self.key.as_deref(), &self.prefix) {
             (key, Some(flag)) => one_prefix(key, flag.as_deref()).map(KeySelection::Prefix),
@@ -100,6 +114,6 @@ fn one_prefix<'a>(argument: Option<&'a str>, flag: Option<&'a str>) -> anyhow::R
             Err(usage(format!("the argument {argument:?} cannot be used with --prefix {flag:?}")))
         }
         // An unset variable in a script must not select all keys.
-        (None, None) => Err(usage("--prefix needs a value; --prefix '' means all keys")),
+        (None, None) => Err(usage("--prefix needs a value; if it comes from a variable, check that it is set")),
     }
 }

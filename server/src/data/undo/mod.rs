@@ -52,6 +52,9 @@ pub struct UndoArgs {
     /// The keys.
     #[command(flatten)]
     keys: KeysArgs,
+    /// All keys, instead of KEY or --prefix
+    #[arg(long, conflicts_with_all = ["key", "prefix"])]
+    all: bool,
     /// Revert only the write at this LSN, except for the keys that have changed since; KEY or --prefix narrows it.
     /// FIRST..LAST reverts a delete that was sent in several writes
     #[arg(long, value_name = "LSN")]
@@ -72,7 +75,7 @@ pub struct UndoArgs {
 
 impl UndoArgs {
     fn keys(&self) -> anyhow::Result<KeySelection<'_>> {
-        if self.write.is_some() && !self.keys.is_given() { Ok(KeySelection::Prefix("")) } else { self.keys.keys() }
+        self.keys.keys_to_change(self.all || self.write.is_some() && !self.keys.is_given())
     }
 
     /// Adds advice to the error of a moment that can no longer be read.
@@ -144,8 +147,15 @@ async fn undo(global: &GlobalArgs, args: &UndoArgs, client: &Client) -> anyhow::
     let written = match (args.write, args.to) {
         (Some(writes), _) => writes.read(client, range.clone(), &prefix).await?,
         (None, to) => {
-            let (old, is_future) = connect::find_moment(client, to.context("--write or --to is required")?).await?;
-            if is_future {
+            let moment = connect::find_moment(client, to.context("--write or --to is required")?).await?;
+            let old = moment.lsn;
+            if moment.is_doubtful && !args.dry_run {
+                let what =
+                    format!("the time of the cluster is wrong, so LSN {old} may be another moment than you mean");
+                let next = format!("check it with `mainstay history`, and then pass the LSN, as in --to {old}");
+                return Err(Hint { what, next, exit: Exit::Failed }.into());
+            }
+            if moment.is_future {
                 return nothing_done(global, args, &UndoReport::at(old)).map(|()| Exit::Warnings);
             }
             let all = MomentPair {

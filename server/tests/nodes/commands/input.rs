@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use base64::prelude::{BASE64_STANDARD, Engine};
 
 use crate::support::web::{get, request, secure};
-use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, mainstay, read_jsonl, succeed, until};
+use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, mainstay, read_jsonl, succeed};
 
 fn start(scratch: &Scratch, args: &[&str]) -> TestNode {
     let mut node = TestNode::new(scratch, 1, args);
@@ -40,7 +40,7 @@ fn import_reads_the_files_of_editors_and_spreadsheets() {
         std::fs::write(&file, bytes).unwrap();
         ok(&node, &[&["import", &file], flags].concat());
         assert_eq!(read_jsonl(&ok(&node, &["export"])), want, "{}", String::from_utf8_lossy(bytes));
-        ok(&node, &["delete", "--prefix", "", "--yes"]);
+        ok(&node, &["delete", "--all", "--yes"]);
     };
     check(lines.as_bytes(), &[]);
     check(&utf16(&lines, u16::to_le_bytes), &[]);
@@ -315,30 +315,30 @@ fn a_directory_that_an_earlier_release_has_named_with_a_tilde_stays_in_use() {
     }
 }
 
-#[tokio::test]
-async fn doubtful_values_keep_their_meaning_and_cause_one_warning() {
+#[test]
+fn a_number_with_two_readings_is_refused() {
     let scratch = Scratch::new();
     let node = start(&scratch, &[]);
-    for (command, prints, warnings) in [
-        ("put k 1,500s --timeout 1,500m", "", 1),
-        ("history k --since 36500d", "1,500s", 0),
-        ("history k --since +15m", "1,500s", 1),
-        ("put flag 1 --ttl PT1,500S", "", 1),
-        ("config print --set recovery.rto=1,500h --repository file:///backups", "1h 30m", 1),
-        ("config print --archive-interval-ms 1,500s", "1500", 1),
+    for (command, advice) in [
+        ("put k v --timeout 1,500m", "write 1500m"),
+        ("put k v --ttl 1,800s", "write 1800s"),
+        ("put k v --ttl PT1,800S", "write PT1800S"),
+        ("get k --at 1,500m", "write 1500m"),
+        ("history k --since +15m", "write -15m"),
+        ("config print --set recovery.rto=1,500h --repository file:///backups", "write 1500h"),
+        ("config print --archive-interval-ms 1,500s", "write 1500s"),
+        ("backup prune --keep 6m --repository file:///backups", "6 months"),
     ] {
-        let out = run(&node, &command.split(' ').collect::<Vec<_>>());
-        let [stdout, stderr] = [&out.stdout, &out.stderr].map(|text| String::from_utf8_lossy(text));
-        assert!(out.status.success() && stdout.contains(prints), "{command}: {out:?}");
-        assert_eq!(stderr.matches(" means ").count(), warnings, "{command}: {stderr}");
+        check_refusal(&run(&node, &command.split(' ').collect::<Vec<_>>()), command, 2, &[advice]);
     }
-    for since in ["36500d", "%2B15m"] {
-        let events = async || get(&node, &format!("/v1/events?since={since}"));
-        until("the first event", events, |(_, events)| events.contains("started")).await;
-        assert_eq!(request(&node.http, "PUT", "/v1/kv/http?ttl=1,500s", &[], "1").0, 204);
+    let batch = r#"{"operations":[{"op":"put","key":"k","value":"v","ttl":"1,800s"}]}"#;
+    for (method, path, body, advice) in [
+        ("GET", "/v1/events?since=%2B15m", "", "write -15m"),
+        ("PUT", "/v1/kv/k?ttl=1,800s", "v", "write 1800s"),
+        ("POST", "/v1/batch", batch, "write 1800s"),
+    ] {
+        let (code, text) = request(&node.http, method, path, &["content-type: application/json"], body);
+        assert!(code == 400 && text.contains(advice), "{path}: {code} {text}");
     }
-    assert_eq!(node.log().matches("is a decimal point").count(), 1, "{}", node.log());
-    for key in ["flag", "http"] {
-        until("the expiry", async || get(&node, &format!("/v1/kv/{key}")).0, |code| *code == 404).await;
-    }
+    assert_eq!(get(&node, "/v1/kv/k").0, 404);
 }

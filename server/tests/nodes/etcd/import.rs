@@ -274,7 +274,7 @@ async fn undo_and_import_write_as_a_client_of_etcd_would() {
     std::fs::write(&file, restored).unwrap();
     client.revoke_id(2).await.unwrap();
 
-    for (version, command) in [(3, &["undo", "--prefix", "", "--to", &good, "--yes"][..]), (5, &["import", &file])] {
+    for (version, command) in [(3, &["undo", "--all", "--to", &good, "--yes"][..]), (5, &["import", &file])] {
         api.put("a", "good", 0).await;
         api.delete("b").await;
         assert_eq!(run(command)["lease_ended"], 1);
