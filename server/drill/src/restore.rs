@@ -13,7 +13,7 @@ use mainstay_backup::evidence::recovery::FailureTime;
 use mainstay_backup::owner::succession::IDLE_MAX;
 use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::{Error, Key, Repository, Target, plan};
-use mainstay_client::{Client, RecordDrillRequest, Scan};
+use mainstay_client::{Client, RecordDrillRequest, Scan, Tls};
 use mainstay_status::format::time::now_us;
 use serde::{Deserialize, Serialize};
 
@@ -214,6 +214,7 @@ async fn measure(
     result: &mut RestoreReport,
     progress: ProgressCallback<'_>,
 ) -> anyhow::Result<()> {
+    let (node_certificate, tls) = create_certificates(scratch).await?;
     let clock = Clock::start();
     let step = |text: &str| {
         let at_s = clock.us() as f64 / 1e6;
@@ -238,8 +239,9 @@ async fn measure(
         can_cut: false,
     };
     let mut cluster = ScratchCluster::new(scratch, &single, Some(data))?;
+    cluster.nodes.iter_mut().for_each(|node| node.set_flag("--tls-cert", node_certificate.clone()));
     cluster.start().await?;
-    let client = Client::builder().endpoints(cluster.endpoints()).timeout(CALL_TIMEOUT).connect()?;
+    let client = Client::builder().endpoints(cluster.endpoints()).tls(tls).timeout(CALL_TIMEOUT).connect()?;
     let canary = format!("mainstay-drill/{}", now_us());
     let read = || async { client.scan(Scan::all().limit(1)).await.ok()?.next().await.ok() };
     wait_for("a read at the restored node", CALL_TIMEOUT, read).await?;
@@ -264,8 +266,23 @@ async fn measure(
     Ok(())
 }
 
+/// Creates a CA that only this drill has, because other users of the machine can reach all ports of its node. Returns the path of the
+/// node's certificate, and the identity of an administrator.
+async fn create_certificates(scratch: &ScratchDir) -> anyhow::Result<(String, Tls)> {
+    let dir = scratch.join("certs");
+    let dir_text = text(&dir)?;
+    for command in [&["create-ca"][..], &["create-node", "node"], &["create-client", "drill", "--admin"]] {
+        run_json(&[&["cert"], command, &["--dir", &dir_text]].concat()).await?;
+    }
+    let administrator = Tls::from_files(dir.join("ca.crt"), dir.join("drill.crt"), dir.join("drill.key"))?;
+    Ok((text(&dir.join("node.crt"))?, administrator))
+}
+
+fn text(path: &Path) -> anyhow::Result<String> {
+    path.to_str().map(str::to_owned).context("the drill needs paths that are valid UTF-8")
+}
+
 async fn restore(options: &RestoreDrillOptions, data: &Path) -> anyhow::Result<RestoreOutput> {
-    let text = |path: &Path| path.to_str().map(str::to_owned).context("the drill needs paths that are valid UTF-8");
     let data = text(data)?;
     let key_file = options.key_file.as_deref().map(text).transpose()?;
     let mut args = vec!["restore", "--to-latest", "--new-cluster", "--read-only", "--data", &data];

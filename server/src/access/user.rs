@@ -14,7 +14,7 @@ use mainstay_status::format::time;
 use serde::Serialize;
 
 use super::quota::{self, QuotaArgs};
-use crate::failure::usage;
+use crate::failure::{Hint, usage};
 use crate::output::{self, OutputFormat, confirm, eprint};
 use crate::{GlobalArgs, connect};
 
@@ -117,10 +117,13 @@ Examples:
   mainstay user delete billing
 
 A certificate with this name is still valid, but allows nothing until the user exists again. With the setting
-access.certificate_role, it gets that role instead, and this command warns if it gains rights by that.")]
+access.certificate_role, it gets that role instead, and this command refuses if it would gain rights by that.")]
 pub struct DeleteArgs {
     /// Name of the user
     name: String,
+    /// Delete the user even if a certificate with this name gains rights by that
+    #[arg(long)]
+    force: bool,
 }
 
 /// Reactivate the users after a restore
@@ -231,11 +234,10 @@ pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> anyhow::Re
             }
         }
         UserCommand::Delete(a) => {
-            let before = client.users().await?;
-            client.delete_user(&a.name).await?;
-            if let Some(warning) = gained_rights(&before, &a.name) {
-                eprint(format!("warning: {warning}"));
+            if let Some(refusal) = gained_rights(&client.users().await?, &a.name).filter(|_| !a.force) {
+                return Err(refusal.into());
             }
+            client.delete_user(&a.name).await?;
             format!("deleted user {}", a.name)
         }
         UserCommand::Confirm(a) => return confirm_users(global, &client, a.yes).await,
@@ -244,7 +246,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> anyhow::Re
 }
 
 /// Says what a certificate with the name of a user gains when the user is deleted.
-fn gained_rights(all: &ListUsersResponse, name: &str) -> Option<String> {
+fn gained_rights(all: &ListUsersResponse, name: &str) -> Option<Hint> {
     let user = all.users.iter().find(|user| user.name == name)?;
     let default = all.certificate_role();
     let prefixes = user.prefixes.iter().map(|prefix| prefix.to_vec()).collect();
@@ -252,11 +254,14 @@ fn gained_rights(all: &ListUsersResponse, name: &str) -> Option<String> {
     let role = Role::parse(&user.role).filter(|_| user.timeline == all.timeline);
     let had = role.map(|role| Permissions { role, prefixes, ..Permissions::ALL });
     let is_covered = had.zip(Role::parse(default)).is_some_and(|(had, default)| had.cover(default));
-    (!default.is_empty() && !is_covered).then(|| {
-        format!(
-            "a certificate with the name {name} has gained rights: access.certificate_role gives it the role {default}, without \
-             prefixes. To keep it from the keys, run `mainstay user create {name} --role monitor`"
-        )
+    (!default.is_empty() && !is_covered).then(|| Hint {
+        what: format!(
+            "a certificate with the name {name} would gain rights: access.certificate_role gives it the role {default}, without prefixes"
+        ),
+        next: format!(
+            "to keep it from the keys, run `mainstay user create {name} --role monitor --replace`; if there is no such certificate, add --force"
+        ),
+        exit: Exit::Failed,
     })
 }
 

@@ -44,6 +44,8 @@ const CONFIGURED_ADVICE: &str = "that command has no TLS and no addresses; if th
                                  usual instead: see `mainstay runbook all-nodes-lost`";
 /// Stands for the repository in the start command after `--repository-at`. It is no URL, so the node refuses it.
 const NEW_URL: &str = "NEW_URL";
+const USERS_ADVICE: &str = "a node refuses all callers if its data has users and it does not check them; add --tls-cert, or add \
+                            --set access.users=false to let everybody in";
 /// What the operator must know before starting a node that replaces its cluster.
 const SUCCESSOR_ADVICE: [&str; 2] = [
     "this node replaces the old cluster; if that is gone, add --take-over to its first start, so that it archives at once",
@@ -609,6 +611,7 @@ fn text(l: &Summary, contents: &Contents, is_trial: bool) -> String {
     }
     if contents.has_users {
         lines.push("its users are suspended until you run `mainstay user confirm`".to_owned());
+        lines.push(USERS_ADVICE.to_owned());
     }
     lines.join("\n")
 }

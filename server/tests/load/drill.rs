@@ -226,8 +226,10 @@ async fn real_backups_are_measured_against_their_objectives_and_not_changed() {
     succeed(&["backup", "create-key", &key]);
     let repository = ["--repository", &scratch.bucket(), "--key-file", &key];
     let objectives = ["--set", "recovery.rpo=1h", "--set", "recovery.rto=15m"];
-    let mut node = TestNode::new(&scratch, 1, &[repository, objectives].concat());
+    let mut node = TestNode::new(&scratch, 1, &[&repository[..], &objectives, &[crate::support::OPEN]].concat());
     node.start();
+    // The node of the drill would refuse this data if it checked no users.
+    assert!(node.run(&["user", "create", "shop", "--role", "read-only"]).status.success());
     node.archived("a").await;
     assert!(node.run(&["backup", "create"]).status.success());
     node.archived("b").await;

@@ -24,6 +24,8 @@ use tokio::runtime::Runtime;
 
 /// The binary under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_mainstay");
+/// The flag with which a node without TLS accepts users, and serves their data to everybody.
+pub const OPEN: &str = "--set=access.users=false";
 
 /// Maximum time to wait for an expected event.
 pub const PATIENCE: Duration = Duration::from_secs(60);

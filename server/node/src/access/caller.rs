@@ -95,6 +95,7 @@ impl Caller {
         keys: impl IntoIterator<Item = KeyScope<'k>>,
     ) -> Result<(), Failure> {
         let refused = |text: String| self.refused(Failure::new(Code::PermissionDenied, RetryClass::NeverRetry, text));
+        self.gate.check_known(action)?;
         if !permissions.allow(action) {
             if matches!(self.identity, Identity::Certificate(_)) && !self.gate.0.accounts.are_known() {
                 // The user may well have the right.
@@ -144,7 +145,8 @@ impl Caller {
         }
         let accounts = &self.gate.0.accounts;
         let name = match &self.identity {
-            Identity::Trusted | Identity::Admin => return Ok(Permissions::ALL),
+            Identity::Trusted => return self.gate.check_open().map(|()| Permissions::ALL),
+            Identity::Admin => return Ok(Permissions::ALL),
             Identity::Anonymous(role) => return Ok(Permissions { role: *role, ..Permissions::ALL }),
             // A node has all data, so limiting it here would protect nothing.
             Identity::Certificate(c) if c.kind != CertificateKind::Client => return Ok(Permissions::ALL),

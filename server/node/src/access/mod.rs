@@ -7,14 +7,16 @@
 //!
 //! A connection or stream with many requests gets a [`PipelinePermit`] instead, which does steps 2 and 3 for each of them.
 //!
-//! A node without `access.users` trusts every caller.
+//! A node that checks no users trusts every caller, unless `presence.rs` keeps its data closed.
 
+mod audience;
 mod audit;
 mod caller;
 mod lease;
 mod meter;
 mod pass;
 mod password;
+mod presence;
 mod quota;
 mod rules;
 mod users;
@@ -24,6 +26,7 @@ use std::sync::Arc;
 use crate::config::Config;
 use crate::net::{AdminToken, Connection};
 use crate::service::Failure;
+pub use audience::VisibleCallers;
 use audit::AuditLog;
 pub use caller::Caller;
 pub(crate) use caller::{hash, unauthenticated};
@@ -41,6 +44,8 @@ pub struct AccessGate(Arc<Inner>);
 struct Inner {
     accounts: AccountManager,
     checks_users: bool,
+    /// Set if the node trusts its callers only because `access.users` is not set.
+    presence: Option<presence::UserPresence>,
     /// The hash of the token that allows everything.
     admin_token: Option<[u8; 32]>,
     /// The role of a certificate without a user, and that of a caller who sends nothing.
@@ -73,6 +78,7 @@ impl AccessGate {
     ) -> Self {
         Self(Arc::new(Inner {
             checks_users: config.checks_users(),
+            presence: (!config.checks_users() && config.users.is_none()).then(presence::UserPresence::new),
             admin_token: admin_token.map(|token| hash(token.as_bytes())),
             certificate_role: config.certificate_role.as_deref().and_then(Role::parse),
             anonymous_role: config.anonymous_role.as_deref().and_then(Role::parse),

@@ -103,6 +103,16 @@ pub fn suspended_users(view: &View, timeline: TimelineId) -> Result<u64, Failure
     Ok(suspended)
 }
 
+/// Whether the data has a user other than those of links, which a cluster creates by itself. Reads from the disk.
+pub(super) fn has_users(view: &View) -> Result<bool, Failure> {
+    for entry in view.scan_prefix(Keyspace::SYSTEM, &[USER], false) {
+        if decode::<User>(&entry?.envelope)?.role != Role::Link.as_str() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 impl UserTable {
     fn read(view: &View, timeline: u64) -> Result<Self, Failure> {
         let mut all = Self { timeline, ..Self::default() };

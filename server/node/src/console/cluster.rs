@@ -17,6 +17,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::backups::{BackupOverview, ListingCache};
+use crate::access::VisibleCallers;
 use crate::admin::Node;
 use crate::metrics::callers::{CallerTotals, used};
 use crate::metrics::read::{Histogram, durations, sample};
@@ -60,6 +61,16 @@ pub(super) struct ConsoleView {
     loss_table: Vec<[String; 3]>,
     #[serde(flatten)]
     overview: ClusterOverview,
+    /// [`Self::shown_to`] adds them, because all viewers share this view.
+    #[serde(skip)]
+    members: Vec<MemberView>,
+}
+
+/// The view as one viewer gets it.
+#[derive(Debug, Serialize)]
+pub(super) struct ShownView<'a> {
+    #[serde(flatten)]
+    view: &'a ConsoleView,
     members: Vec<MemberView>,
 }
 
@@ -85,7 +96,7 @@ struct TestView {
     error: String,
 }
 
-#[derive(Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 struct MemberView {
     id: u64,
     addr: String,
@@ -114,7 +125,7 @@ struct MemberView {
 }
 
 /// Requests by duration.
-#[derive(Debug, Default, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 struct Requests {
     count: f64,
     /// Upper bounds in seconds, and the number of requests up to that duration.
@@ -222,6 +233,12 @@ impl ClusterMonitor {
 }
 
 impl ConsoleView {
+    pub(super) fn shown_to(&self, visible: &VisibleCallers) -> ShownView<'_> {
+        let mut members = self.members.clone();
+        members.iter_mut().for_each(|member| member.callers.retain(|name, _| visible.contains(name)));
+        ShownView { view: self, members }
+    }
+
     fn new(diagnoses: Vec<(String, Result<DiagnoseResponse, String>)>, now_us: u64) -> Self {
         let status = |d: &DiagnoseResponse| d.status.clone().unwrap_or_default();
         let answers: Vec<_> =

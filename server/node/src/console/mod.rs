@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::{Path, State};
 use axum::http::header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::middleware::from_fn;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -21,11 +21,11 @@ use mainstay_proto::v1;
 use mainstay_status::format::json::json_line;
 use serde::Serialize;
 
-use crate::access::{Action, Caller, KeyScope};
+use crate::access::{Action, Caller, KeyScope, VisibleCallers};
 use crate::admin::Node;
 use crate::protocols::http::field;
 use crate::protocols::http::query::QueryParameters;
-use crate::protocols::http::same_site::only_console;
+use crate::protocols::http::same_site::{has_foreign_name, only_console};
 use crate::service::{Code, Failure, RetryClass};
 use cluster::ClusterMonitor;
 use mainstay_status::events::{MergedEvent, merge};
@@ -65,8 +65,11 @@ pub(crate) fn monitoring(node: Node) -> Router {
         .with_state(node)
 }
 
-async fn metrics(State(node): State<Node>) -> Response {
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], node.metrics().await).into_response()
+async fn metrics(State(node): State<Node>, Extension(caller): Extension<Caller>, headers: HeaderMap) -> Response {
+    // Prometheus may use any name of the node. But so may a web page, if it lets its own name point here.
+    let visible = if has_foreign_name(&node, &headers) { VisibleCallers::None } else { caller.visible_callers() };
+    let text = visible.filter_metrics(node.metrics().await);
+    ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text).into_response()
 }
 
 /// Returns the routes for the page and its requests.
@@ -106,8 +109,8 @@ fn json(body: &impl Serialize) -> Response {
     }
 }
 
-async fn cluster(State(cluster): State<Arc<ClusterMonitor>>) -> Response {
-    json(&*cluster.view().await)
+async fn cluster(State(cluster): State<Arc<ClusterMonitor>>, Extension(caller): Extension<Caller>) -> Response {
+    json(&cluster.view().await.shown_to(&caller.visible_callers()))
 }
 
 /// Returns the load and the lag of the cluster, by default for the last hour.
@@ -122,7 +125,11 @@ async fn last_hour(State(trend): State<Arc<TrendHistory>>, uri: Uri) -> Result<R
 }
 
 /// Returns the events of all reachable nodes, by default those of the last 24 hours.
-async fn events(State(cluster): State<Arc<ClusterMonitor>>, uri: Uri) -> Result<Response, Failure> {
+async fn events(
+    State(cluster): State<Arc<ClusterMonitor>>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Result<Response, Failure> {
     #[derive(Serialize)]
     struct Events {
         events: Vec<MergedEvent>,
@@ -133,8 +140,9 @@ async fn events(State(cluster): State<Arc<ClusterMonitor>>, uri: Uri) -> Result<
     let since = since.unwrap_or_else(|| cluster.node.host.now_us().saturating_sub(DAY_US));
     let mut all = Vec::new();
     let mut missing = Vec::new();
+    let visible = caller.visible_callers();
     for (addr, answer) in cluster.ask(since).await {
-        match answer {
+        match answer.map(|diagnosis| visible.filter(diagnosis)) {
             Ok(d) => all.extend(d.events.iter().filter_map(|e| crate::events::Event::parse(e.as_bytes()))),
             Err(_) => missing.push(addr),
         }

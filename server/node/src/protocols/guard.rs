@@ -21,7 +21,7 @@ use super::http::same_site::CONSOLE_HEADER;
 use super::native::status;
 use crate::access::{AccessGate, Action, Caller, Credential, unauthenticated};
 use crate::net::Connection;
-use crate::service::{Code, Failure};
+use crate::service::{Code, Failure, Service};
 
 /// The HTTP paths that an entry of the audit log can contain. What follows the first one is a key.
 const PATHS: [&str; 12] = [
@@ -134,6 +134,7 @@ pub async fn check(State(gate): State<AccessGate>, mut request: Request, next: N
         }
         return next.run(request).await;
     };
+    gate.until_users_are_known(action).await;
     let credential = match credentials {
         Some(Some((user, password))) => {
             Box::pin(gate.log_in(&user, &password, connection)).await.map(Credential::Token)
@@ -154,6 +155,20 @@ pub async fn check(State(gate): State<AccessGate>, mut request: Request, next: N
         caller.record(&result(&response));
     }
     response
+}
+
+/// Refuses other nodes while this one [keeps its data closed](AccessGate::check_open), because any local user can start a node that
+/// joins. A cluster that has other members already goes on replicating.
+pub async fn check_peer(
+    State((gate, service)): State<(AccessGate, Service)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let is_alone = || service.cluster().configuration.as_ref().is_none_or(|c| c.rule.members.len() == 1);
+    match gate.check_open() {
+        Err(failure) if is_alone() => status(failure).into_http(),
+        _ => next.run(request).await,
+    }
 }
 
 /// Tells a gRPC client that has connected to the HTTP port, in a form that it understands.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Identity;
+use mainstay_engine::tree::View;
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 use mainstay_replication::driver::{ClusterView, RoleName, RoleView};
 use mainstay_replication::rule::NodeId;
@@ -100,6 +101,15 @@ impl Service {
     pub(crate) fn system_value(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
         let found = self.driver.require_store()?.get(Keyspace::SYSTEM, key).map_err(|e| self.read_failed(e))?;
         Ok(found.map(|f| f.envelope))
+    }
+
+    /// Waits until this node has opened its data and has applied `lsn`. Returns a view with at least the returned record, whatever
+    /// the role of the node is. Returns `None` if the node has no data, or stops.
+    pub(crate) async fn applied_view(&self, lsn: Lsn) -> Option<(View, Lsn)> {
+        self.driver.ready().wait_for(|is_ready| *is_ready).await.ok()?;
+        let store = self.driver.store()?;
+        let applied = store.applied().reached(lsn).await.ok()?;
+        Some((store.view(), applied))
     }
 
     /// Returns the timeline of this node's data.

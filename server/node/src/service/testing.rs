@@ -110,7 +110,9 @@ pub(crate) struct TestService {
 impl TestService {
     /// Starts a primary that has the hot key and the cold ones.
     pub(crate) async fn start() -> Self {
-        let (fs, config) = (SimFs::new(1), Config::without_data(&ConfigLayers::defaults()).unwrap());
+        let fs = SimFs::new(1);
+        // No task searches this data for users.
+        let config = Config { users: Some(false), ..Config::without_data(&ConfigLayers::defaults()).unwrap() };
         // When the log switches to direct writes, it reads its last block. A test must not hold back that read.
         fs.set_direct(false);
         #[expect(clippy::disallowed_methods, reason = "only the disk is simulated")]

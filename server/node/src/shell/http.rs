@@ -27,7 +27,7 @@ pub(super) fn router(forwarder: &Arc<Forwarder>, gate: AccessGate, trend: Arc<Tr
     let node = forwarder.node().clone();
     let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
     let guarded = http::router(forwarder).merge(console::router(node.clone(), trend));
-    // Programs may use any name of the node for monitoring, because it shows no keys and changes nothing.
+    // Programs may use any name of the node for monitoring, because it changes nothing, and then shows no keys and no callers.
     console::monitoring(node.clone())
         .merge(guarded.layer(from_fn_with_state(node, same_site::check)))
         .method_not_allowed_fallback(failure::unknown_method)

@@ -125,7 +125,9 @@ impl ServerContext {
         listeners: Listeners,
         peers: &tokio::runtime::Handle,
     ) -> anyhow::Result<Vec<JoinHandle<()>>> {
-        let mut tasks = Vec::new();
+        let gate = self.gate.clone();
+        let following = self.end.clone().run_until_cancelled_owned(async move { gate.follow_users().await });
+        let mut tasks = vec![tokio::spawn(following.map(drop))];
         for (entry, _, socket) in listeners.open {
             let _entered = entry.port.is_for_nodes.then(|| peers.enter());
             let limiter = match entry.port.is_for_nodes {
@@ -176,6 +178,8 @@ impl ServerContext {
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let addresses = serde_json::to_string(self.node.addresses.own())?;
         let routes = Routes::new(peer).into_axum_router().route(AddressBook::PATH, axum::routing::get(addresses));
+        let routes =
+            routes.layer(from_fn_with_state((self.gate.clone(), self.node.service.clone()), guard::check_peer));
         Ok(serve(routes, listener, FOR_PEERS, self.end.clone()).boxed())
     }
 

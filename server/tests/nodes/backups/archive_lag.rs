@@ -17,7 +17,11 @@ fn archived(key: &str) -> Write {
 async fn writes_wait_for_the_archive_if_the_objective_is_enforced() {
     let scratch = Scratch::new();
     let settings = ["--set", "recovery.rpo=2s", "--set", "recovery.enforce_rpo=true", "--archive-interval-ms", "50"];
-    let mut node = TestNode::new(&scratch, 1, &[&settings[..], &["--repository", &scratch.bucket()]].concat());
+    let mut node = TestNode::new(
+        &scratch,
+        1,
+        &[&settings[..], &["--repository", &scratch.bucket(), crate::support::OPEN]].concat(),
+    );
     etcd::enable(&mut node);
     node.start();
     let builder = || Client::builder().endpoints([&node.client]);

@@ -24,7 +24,7 @@ fn only_for_the_join(node: &str) -> Proxy {
 async fn a_joining_cluster_answers_no_write_from_its_old_data() {
     let eu = Region::single("eu").await;
     let us = Region::start("us", |scratch| {
-        let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
+        let mut cluster = Cluster::new(scratch, 1, "quorum", &[crate::support::OPEN]);
         cluster.nodes.iter_mut().for_each(etcd::enable);
         cluster
     })

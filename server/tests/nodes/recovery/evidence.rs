@@ -161,7 +161,7 @@ async fn a_node_proves_nothing_about_a_repository_that_it_has_left() {
 async fn a_restore_advises_only_on_what_the_cluster_had() {
     let scratch = Scratch::new();
     let url = scratch.bucket();
-    let mut node = TestNode::new(&scratch, 1, &["--repository", &url, "--zone", "a"]);
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &url, "--zone", "a", crate::support::OPEN]);
     node.start();
     let restore = async || {
         let dir = scratch.join(&format!("restored-{}", put(&node, "key"))).display().to_string();

@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use super::data::{check_records, unpack};
 use super::{at, restored, until_copied};
 use crate::support::web::{get, request};
-use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed, until};
+use crate::support::{Cluster, OPEN, Scratch, TestNode, assert_same, read_jsonl, succeed, until};
 
 const RELEASE: &str = "bd2be677";
 /// The stored settings, apart from the URLs.
@@ -36,7 +36,7 @@ async fn data_directories_of_bd2be677_open_with_their_settings_and_continue_both
     let expected = unpack(&sample, RELEASE);
     let (bucket, (copy, key)) = (sample.bucket(), copy_in(&sample));
     let args = ["--moved", "--repository", &bucket, "--copy-to", &copy, "--set", &format!("copy.key_file={key}")];
-    let mut cluster = Cluster::new(&sample, 3, "quorum", &args);
+    let mut cluster = Cluster::new(&sample, 3, "quorum", &[&args[..], &[OPEN]].concat());
     cluster.start();
     let primary = cluster.settled().await.node_id;
     let endpoints = cluster.endpoint_list();
@@ -88,7 +88,7 @@ fn both_repositories_of_bd2be677_are_restored_to_their_restore_point_and_their_l
 async fn a_restore_names_the_settings_that_bd2be677_has_stored() {
     let sample = Scratch::new();
     unpack(&sample, RELEASE);
-    let mut node = TestNode::new(&sample, 4, &[]);
+    let mut node = TestNode::new(&sample, 4, &[OPEN]);
     let data = node.data.display().to_string();
     let said = succeed(&["restore", "--to-latest", "--repository", &sample.bucket(), "--data", &data]);
     for setting in SETTINGS {
@@ -124,7 +124,7 @@ async fn a_password_of_bd2be677_keeps_its_rights() {
 async fn damage_that_bd2be677_has_found_is_not_forgotten() {
     let sample = Scratch::new();
     unpack(&sample, RELEASE);
-    let mut node = TestNode::new(&sample, 1, &["--moved", "--set", "storage.scrub_rate=0"]);
+    let mut node = TestNode::new(&sample, 1, &[OPEN, "--moved", "--set", "storage.scrub_rate=0"]);
     node.data = sample.join("damaged");
     node.start();
     node.attention(&["damaged"]).await;

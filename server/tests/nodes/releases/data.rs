@@ -10,7 +10,7 @@ use mainstay_proto::etcd::LeaseLeasesRequest;
 use mainstay_proto::etcd::lease_client::LeaseClient;
 
 use crate::etcd::{channel, enable};
-use crate::support::{Cluster, Scratch, TestNode, assert_same, read_jsonl, succeed, until};
+use crate::support::{Cluster, OPEN, Scratch, TestNode, assert_same, read_jsonl, succeed, until};
 
 /// Unpacks a sample.
 pub(super) fn extract(scratch: &Scratch, name: &str) {
@@ -45,7 +45,7 @@ pub(super) fn check_records(endpoints: &str, expected: &BTreeMap<String, String>
 async fn check_directories(release: &str, users: &[&str]) {
     let scratch = Scratch::new();
     let expected = unpack(&scratch, release);
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--repository", &scratch.bucket(), "--moved"]);
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[OPEN, "--repository", &scratch.bucket(), "--moved"]);
     cluster.start();
     cluster.settled().await;
     let endpoints = cluster.endpoint_list();
@@ -62,7 +62,7 @@ async fn check_directories(release: &str, users: &[&str]) {
 fn check_repository(release: &str) {
     let scratch = Scratch::new();
     let expected = unpack(&scratch, release);
-    let mut node = TestNode::new(&scratch, 1, &[]);
+    let mut node = TestNode::new(&scratch, 1, &[OPEN]);
     node.data = scratch.join("restored");
     let bucket = scratch.bucket();
     succeed(&["backup", "verify", "--repository", &bucket]);
@@ -137,7 +137,7 @@ fn a_repository_of_0d536d29_is_restored_to_its_last_record() {
 async fn a_key_of_3da5262_is_deleted_with_its_lease() {
     let scratch = Scratch::new();
     unpack(&scratch, "3da5262");
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--moved"]);
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[OPEN, "--moved"]);
     cluster.nodes.iter_mut().for_each(enable);
     cluster.start();
     let client = cluster.client();

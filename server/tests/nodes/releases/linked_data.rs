@@ -28,7 +28,7 @@ use super::data::{check_records, unpack};
 use super::{at, check_link, until_has};
 use crate::etcd::{self, channel, prefix};
 use crate::support::web::{http, secure};
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, succeed, until};
+use crate::support::{Cluster, OPEN, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, succeed, until};
 
 const RELEASE: &str = "582d390";
 /// The ports for clients, which the links have stored. They are below those that other tests get.
@@ -59,7 +59,7 @@ pub(super) fn place(node: &mut TestNode, port: u16) {
 
 /// Starts `us`, which logs into `scratch`.
 pub(super) fn start_us(sample: &Scratch, scratch: &Scratch) -> TestNode {
-    let mut us = TestNode::new(scratch, 1, &["--moved"]);
+    let mut us = TestNode::new(scratch, 1, &[OPEN, "--moved"]);
     us.data = sample.join("us");
     place(&mut us, US_PORT);
     us.start();
@@ -133,7 +133,7 @@ async fn linked_clusters_of_582d390_open_with_everything_and_continue_their_link
     assert_same(&expected_us, &export(&us.client));
     us.stop();
 
-    let mut cluster = Cluster::new(&sample, 3, "quorum", &["--repository", &sample.bucket(), "--moved"]);
+    let mut cluster = Cluster::new(&sample, 3, "quorum", &[OPEN, "--repository", &sample.bucket(), "--moved"]);
     for ((node, port), zone) in cluster.nodes.iter_mut().zip(EU_PORTS).zip(["a", "b", "c"]) {
         place(node, port);
         node.args.extend(["--zone".to_owned(), zone.to_owned()]);
@@ -161,7 +161,7 @@ async fn a_repository_of_582d390_is_restored_with_its_link_and_its_lease() {
     let _lock = lock_ports().await;
     let (sample, scratch) = (Scratch::new(), Scratch::new());
     let expected = unpack(&sample, RELEASE);
-    let mut eu = TestNode::new(&sample, 1, &[]);
+    let mut eu = TestNode::new(&sample, 1, &[OPEN]);
     eu.data = sample.join("restored");
     place(&mut eu, EU_PORTS[0]);
     let bucket = sample.bucket();

@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 use super::data::extract;
 use super::linked_data::{EU_PORTS, export, lock_ports, place, start_us};
 use super::{at, restored};
-use crate::support::{Scratch, TestNode, json, read_jsonl, succeed, until};
+use crate::support::{OPEN, Scratch, TestNode, json, read_jsonl, succeed, until};
 
 /// Prepares the node of `eu` at the address that `us` knows.
 fn eu_node(sample: &Scratch, id: u64, args: &[&str]) -> TestNode {
-    let mut eu = TestNode::new(sample, id, &[&["--moved"], args].concat());
+    let mut eu = TestNode::new(sample, id, &[&[OPEN, "--moved"], args].concat());
     eu.data = sample.join("eu");
     place(&mut eu, EU_PORTS[0]);
     eu
@@ -85,7 +85,7 @@ async fn a_repository_that_a_release_without_fences_has_taken_over_is_restored_a
         read_jsonl(std::str::from_utf8(&out.stdout).unwrap()).into_keys().collect::<Vec<_>>()
     };
     assert_eq!(latest_keys(), ["key0", "key1", "key2"]);
-    let mut node = TestNode::new(&sample, 4, &["--repository", &bucket, "--take-over"]);
+    let mut node = TestNode::new(&sample, 4, &[OPEN, "--repository", &bucket, "--take-over"]);
     succeed(&["restore", "--to-latest", "--repository", &bucket, "--data", node.data.to_str().unwrap()]);
     node.start();
     node.archived("key3").await;

@@ -27,7 +27,7 @@ use serde_json::Value;
 
 use super::data::{check_records, unpack};
 use super::{at, restored};
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, until};
+use crate::support::{Cluster, OPEN, PATIENCE, Scratch, TestNode, assert_same, json, read_jsonl, until};
 
 const RELEASE: &str = "c9acc92e";
 const WITH_DB: [&str; 3] = [RELEASE, "bc845af0", "0d536d29"];
@@ -55,7 +55,7 @@ fn check_recovery(recovery: &Value) {
 async fn the_recovery_and_the_history_of_c9acc92e_are_reported() {
     let sample = Scratch::new();
     unpack(&sample, RELEASE);
-    let mut cluster = Cluster::new(&sample, 3, "quorum", &["--moved", "--repository", &sample.bucket()]);
+    let mut cluster = Cluster::new(&sample, 3, "quorum", &[OPEN, "--moved", "--repository", &sample.bucket()]);
     let endpoints = cluster.endpoint_list();
     let of_repository = report(&sample, &endpoints);
     check_recovery(&of_repository["recoveries"][0]);
@@ -77,7 +77,7 @@ async fn the_recovery_and_the_history_of_c9acc92e_are_reported() {
 async fn a_restore_of_c9acc92e_gets_its_record_when_this_version_serves_it() {
     let sample = Scratch::new();
     let expected = unpack(&sample, RELEASE);
-    let mut node = TestNode::new(&sample, 1, &["--repository", &sample.bucket(), "--take-over"]);
+    let mut node = TestNode::new(&sample, 1, &[OPEN, "--repository", &sample.bucket(), "--take-over"]);
     node.data = sample.join("unstarted");
     node.start();
     check_records(&node.client, &expected);
@@ -119,7 +119,7 @@ fn a_replica_of_e130c006_knows_what_its_restore_was_meant_to_keep() {
 async fn a_restore_of_e130c006_keeps_its_decision_when_this_version_serves_it() {
     let sample = Scratch::new();
     let expected = unpack(&sample, "e130c006");
-    let mut node = TestNode::new(&sample, 1, &["--repository", &sample.bucket(), "--take-over"]);
+    let mut node = TestNode::new(&sample, 1, &[OPEN, "--repository", &sample.bucket(), "--take-over"]);
     node.data = sample.join("unstarted");
     let left = Recovery::left_in(&*Env::real().fs, &node.data).unwrap();
     node.start();
@@ -167,7 +167,7 @@ fn a_node_of_0d536d29_knows_when_its_scrub_has_ended() {
 async fn an_instant_restore_of_0d536d29_fetches_its_tables() {
     let sample = Scratch::new();
     let expected = unpack(&sample, "0d536d29");
-    let mut node = TestNode::new(&sample, 1, &["--repository", &sample.bucket(), "--take-over"]);
+    let mut node = TestNode::new(&sample, 1, &[OPEN, "--repository", &sample.bucket(), "--take-over"]);
     node.data = sample.join("unstarted");
     // The repository has moved with the sample.
     let list = node.data.join("tables/REMOTE");
@@ -218,7 +218,7 @@ fn a_node_serves_a_db_of_a_release() {
 fn serve_db(release: &str) {
     let sample = Scratch::new();
     let expected = unpack(&sample, release);
-    let mut node = TestNode::new(&sample, 1, &[]);
+    let mut node = TestNode::new(&sample, 1, &[OPEN]);
     node.data = sample.join("db");
     node.start();
     check_records(&node.client, &expected);

@@ -109,7 +109,8 @@ async fn a_failover_loses_only_what_nobody_has_seen_and_reports_it() {
     let token = client.create_token("app").await.unwrap().token;
     let kept = client.write(Write::new().put("kept", "1").ack(Ack::Archived)).await.unwrap();
     admin(&cluster, &["backup", "create"]);
-    let mut standby = TestNode::new(&scratch, 9, &["--repository", &scratch.bucket(), "--standby"]);
+    let mut standby =
+        TestNode::new(&scratch, 9, &["--repository", &scratch.bucket(), "--standby", crate::support::OPEN]);
     standby.start();
     let survives = "any 1 node now without an operator, and loses at most 16.00 KiB";
     until("status", || async { admin(&cluster, &["status"]) }, |text| text.contains(survives)).await;

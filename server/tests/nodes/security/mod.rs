@@ -3,6 +3,7 @@
 mod access;
 mod certificates;
 mod crowds;
+mod exposure;
 mod outside_texts;
 pub(crate) mod plain_users;
 mod ports;

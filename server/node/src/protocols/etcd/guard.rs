@@ -55,6 +55,7 @@ pub(super) async fn check(State(etcd): State<EtcdApi>, mut request: Request, nex
         return Status::unimplemented("mainstay: unknown service or method").into_http();
     }
     let action = action(service, method);
+    etcd.gate.until_users_are_known(action).await;
     let credential = credential(request.headers());
     let has_token = credential != Credential::None;
     let connection = request.extensions().get::<Connection>();

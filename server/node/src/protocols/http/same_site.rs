@@ -30,6 +30,11 @@ pub(crate) async fn check(State(node): State<Node>, request: Request, next: Next
     }
 }
 
+/// Whether a request uses a name that another site could control.
+pub(crate) fn has_foreign_name(node: &Node, headers: &HeaderMap) -> bool {
+    problem(&Method::GET, headers, node.tls.is_some(), &member_names(node)).is_some()
+}
+
 /// Rejects changes that do not come from the console.
 pub(crate) async fn only_console(request: Request, next: Next) -> Response {
     if request.method() != Method::GET && !request.headers().contains_key(CONSOLE_HEADER) {

@@ -7,6 +7,7 @@ use mainstay_engine::store::ScrubPass;
 use mainstay_engine::tree::DamagedTable;
 use mainstay_proto::v1;
 use mainstay_proto::v1::admin_server::Admin;
+use mainstay_proto::v1::operation::Op;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -15,7 +16,8 @@ use super::{kv, noted, status};
 use crate::access::{Action, KeyScope};
 use crate::admin::{LostWritesFile, Node};
 use crate::protocols::guard;
-use crate::service::{Failure, without_advice};
+use crate::service::metadata::PortableMetadata;
+use crate::service::{ChangeOperation, Failure, RecordChange, without_advice};
 
 /// Implements `mainstay.v1.Admin`.
 #[derive(Clone, Debug)]
@@ -35,7 +37,8 @@ impl Admin for AdminApi {
     }
 
     async fn diagnose(&self, request: Request<v1::DiagnoseRequest>) -> Result<Response<v1::DiagnoseResponse>, Status> {
-        Ok(Response::new(self.0.diagnosis(request.into_inner().events_since_us).await))
+        let visible = guard::caller(request.extensions()).map_err(status)?.visible_callers();
+        Ok(Response::new(visible.filter(self.0.diagnosis(request.into_inner().events_since_us).await)))
     }
 
     async fn traffic(&self, request: Request<v1::TrafficRequest>) -> Result<Response<v1::TrafficResponse>, Status> {
@@ -141,7 +144,7 @@ impl Admin for AdminApi {
         request: Request<v1::ReadLostWritesRequest>,
     ) -> Result<Response<Self::ReadLostWritesStream>, Status> {
         let changes = self.0.read_lost_writes(request.into_inner().name).await.map_err(status)?;
-        let stream = ReceiverStream::new(changes).map(|c| c.map(kv::event).map_err(status));
+        let stream = ReceiverStream::new(changes).map(|c| c.and_then(lost_write).map_err(status));
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -199,6 +202,20 @@ impl Admin for AdminApi {
         let done = done.map_err(status)?;
         Ok(Response::new(v1::RepairTableResponse { source: done.source, bytes: done.bytes }))
     }
+}
+
+/// Converts a lost write. Its puts become rewrites, because an import needs their leases.
+fn lost_write(change: RecordChange) -> Result<v1::WatchEvent, Failure> {
+    let mut event = kv::event(change.clone());
+    for (stored, operation) in change.operations.iter().zip(&mut event.operations) {
+        if let (ChangeOperation::Put(_, value), Some(Op::Put(put))) = (stored, &mut operation.op) {
+            let metadata = PortableMetadata::of(&value.metadata).map_err(mainstay_engine::Error::from)?;
+            put.rewrite = true;
+            put.lease = metadata.lease;
+            put.metadata = metadata.fields.into();
+        }
+    }
+    Ok(event)
 }
 
 fn lost_writes(l: LostWritesFile) -> v1::LostWrites {

@@ -21,6 +21,7 @@ impl v1::users_server::Users for UsersApi {
             let keys = if r.prefixes.is_empty() { "all keys".to_owned() } else { counted(r.prefixes.len(), "prefix") };
             format!("user {:?}, role {:?}, {keys}", r.name, r.role)
         })?;
+        self.1.check_allows_users().map_err(status)?;
         let prefixes = r.prefixes.into_iter().map(Into::into).collect();
         self.0.create_user(&r.name, &r.role, prefixes, r.replace).await.map_err(status)?;
         Ok(Response::new(v1::CreateUserResponse {}))
