@@ -270,13 +270,12 @@ pub struct LostChanges {
 }
 
 impl LostChanges {
-    /// Returns the next write, or `None` after the last one.
+    /// Returns the next write, or `None` after the last one. Its puts are rewrites, with their leases, unless the node runs 0.8.0.
     ///
     /// # Errors
     /// `CORRUPTION` if the rest of the file is damaged, or the connection broke.
-    pub async fn next(&mut self) -> Result<Option<Change>> {
-        let event = self.events.message().await;
-        event.map(|e| e.map(change)).map_err(|status| Error::from_status(&self.endpoint, &status, false))
+    pub async fn next(&mut self) -> Result<Option<v1::WatchEvent>> {
+        self.events.message().await.map_err(|status| Error::from_status(&self.endpoint, &status, false))
     }
 }
 

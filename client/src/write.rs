@@ -64,6 +64,13 @@ impl Condition {
     pub fn value(key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Self {
         Self::new(key, Expect::Value(value.into().into()))
     }
+
+    /// The range is as a scan has found it, which has returned this many `keys` at `lsn`. An empty `end` is the end of the keyspace.
+    #[must_use]
+    pub fn range(start: impl Into<Vec<u8>>, end: impl Into<Vec<u8>>, lsn: u64, keys: u64) -> Self {
+        let range = v1::ScannedRange { end: end.into().into(), lsn, keys };
+        Self(v1::Condition { key: start.into().into(), expect: None, range: Some(range) })
+    }
 }
 
 /// Rounds a time to live up to milliseconds.

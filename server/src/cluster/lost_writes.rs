@@ -4,15 +4,18 @@ use std::io::Write;
 use std::path::Path;
 
 use clap::Args;
-use mainstay_client::{Change, Client, LostChanges, LostWrites, Operation};
+use mainstay_client::{Client, LostChanges, LostWrites, Metadata, StatusResponse};
 use mainstay_node::codes::Exit;
 use mainstay_proto::typed::Role;
+use mainstay_proto::v1::WatchEvent;
+use mainstay_proto::v1::operation::Op;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use mainstay_status::recovery::{self, RecoverySummary};
 use serde::Serialize;
 
-use crate::data::export::{write_delete, write_put};
+use crate::data::export::Line;
+use crate::data::import::LostWrite;
 use crate::failure::{Hint, usage};
 use crate::observe::status::ask;
 use crate::{GlobalArgs, connect, output};
@@ -32,8 +35,7 @@ COMMITTED says what clients were told about these writes:
   never      the outcome was unknown; the client may have repeated the write since
   possibly   in mode async, or after `promote --accept-loss`: the write may have been acknowledged
 
-Check an export before you import it: an import overwrites newer values of the same keys. A line with
-\"delete\":true deletes a key. Atomic writes are not imported atomically.
+The import applies a write only if none of its keys has changed since, and lists the others.
 
 Exit code 3 if a node does not answer or a file is damaged: there may be more lost writes.")]
 pub struct LostWritesArgs {
@@ -64,6 +66,8 @@ struct LostWritesFile {
     node: u64,
     #[serde(skip)]
     addr: String,
+    #[serde(skip)]
+    cluster: String,
     /// Time of the last write.
     time: String,
     first_lsn: Option<u64>,
@@ -75,10 +79,11 @@ struct LostWritesFile {
 }
 
 impl LostWritesFile {
-    fn new(node: u64, addr: &str, l: LostWrites) -> Self {
+    fn new(node: &StatusResponse, addr: &str, l: LostWrites) -> Self {
         let known = |n| (!l.whole_data).then_some(n);
         Self {
-            node,
+            node: node.node_id,
+            cluster: node.cluster_id.clone(),
             addr: addr.to_owned(),
             time: time::utc(l.commit_ts_us),
             first_lsn: known(l.first_lsn),
@@ -133,7 +138,7 @@ async fn gather(global: &GlobalArgs, client: &Client) -> anyhow::Result<Report> 
             Ok(s) => {
                 // The first release does not know this call, and has no recoveries.
                 diagnoses.extend(client.diagnose(&addr, u64::MAX).await.ok());
-                client.lost_writes(&addr).await.map(|files| (s.node_id, files)).map_err(|e| e.to_string())
+                client.lost_writes(&addr).await.map(|files| (s, files)).map_err(|e| e.to_string())
             }
             Err(e) => Err(e.clone()),
         };
@@ -190,17 +195,26 @@ fn notes(r: &Report) -> Vec<String> {
 struct Source<'a> {
     lost: &'a LostWritesFile,
     changes: LostChanges,
-    next: Option<Change>,
+    next: Option<WatchEvent>,
 }
 
 impl Source<'_> {
     /// Reads the next change. Returns false if the file cannot be read to its end.
     async fn advance(&mut self) -> bool {
-        let read = self.changes.next().await;
-        let failed =
-            read.as_ref().err().map(|e| format!("node {}: {} ends early: {e}", self.lost.node, self.lost.path));
-        self.next = read.ok().flatten();
-        failed.map(output::eprint).is_none()
+        let lacks_lease = |op: &Op| matches!(op, Op::Put(put) if !put.rewrite);
+        let why = match self.changes.next().await {
+            Ok(Some(write)) if operations(&write).any(lacks_lease) => {
+                "the release of that node exports no leases; upgrade it".to_owned()
+            }
+            Ok(next) => {
+                self.next = next;
+                return true;
+            }
+            Err(error) => error.to_string(),
+        };
+        self.next = None;
+        output::eprint(format!("node {}: {} ends early: {why}", self.lost.node, self.lost.path));
+        false
     }
 
     fn position(&self) -> Option<(u64, u64)> {
@@ -233,13 +247,14 @@ async fn export(client: &Client, report: &Report) -> anyhow::Result<bool> {
     let mut out = output::stdout();
     let mut writes = 0u64;
     while let Some(first) = sources.iter().filter_map(Source::position).min() {
-        let mut change = None;
+        let mut found = Vec::new();
         for source in sources.iter_mut().filter(|s| s.position() == Some(first)) {
-            change = source.next.take();
+            found.extend(source.next.take().map(|write| (write, source.lost)));
             is_whole &= source.advance().await;
         }
-        if let Some(change) = change {
-            write_change(&mut out, &change)?;
+        // The file that begins first shows where the cluster has left that log.
+        if let Some((write, file)) = found.into_iter().min_by_key(|(_, file)| file.first_lsn) {
+            print_write(&mut out, &write, file)?;
             writes += 1;
         }
     }
@@ -248,16 +263,34 @@ async fn export(client: &Client, report: &Report) -> anyhow::Result<bool> {
     Ok(is_whole)
 }
 
-fn write_change(out: &mut impl Write, change: &Change) -> std::io::Result<()> {
-    for operation in &change.operations {
-        match operation {
-            Operation::Put { key, value, ttl_ms } => {
-                let expiry_us = if *ttl_ms == 0 { 0 } else { change.commit_ts_us.saturating_add(ttl_ms * 1000) };
-                write_put(out, key, value, expiry_us, &mainstay_client::Metadata::default())?;
+fn operations(write: &WatchEvent) -> impl Iterator<Item = &Op> {
+    write.operations.iter().filter_map(|operation| operation.op.as_ref())
+}
+
+fn print_write(out: &mut impl Write, write: &WatchEvent, file: &LostWritesFile) -> std::io::Result<()> {
+    let lost = LostWrite {
+        cluster: file.cluster.clone(),
+        epoch: write.epoch,
+        lsn: write.lsn,
+        kept_lsn: file.first_lsn.unwrap_or(0).saturating_sub(1),
+    };
+    for operation in operations(write) {
+        let line = match operation {
+            Op::Put(put) => {
+                let expiry_us = if put.ttl_ms == 0 { 0 } else { write.commit_ts_us.saturating_add(put.ttl_ms * 1000) };
+                Line::put(
+                    &put.key,
+                    &put.value,
+                    expiry_us,
+                    &Metadata { lease: put.lease, fields: put.metadata.to_vec() },
+                )
             }
-            Operation::Delete { key } => write_delete(out, key, None)?,
-            Operation::DeleteRange { start, end } => write_delete(out, start, Some(end))?,
-        }
+            Op::Delete(delete) => Line::delete(&delete.key, None),
+            Op::DeleteRange(range) => Line::delete(&range.start, Some(&range.end)),
+            // The log has the result of an increment, as a put.
+            Op::Increment(_) => continue,
+        };
+        line.of_lost(&lost).write(out)?;
     }
     Ok(())
 }

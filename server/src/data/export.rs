@@ -13,6 +13,7 @@ use mainstay_status::format::text::base64;
 use serde::Serialize;
 
 use super::get::ReadArgs;
+use super::import::LostWrite;
 use super::keys::PrefixArgs;
 use super::long_scan::LongScan;
 use crate::progress::Progress;
@@ -41,7 +42,7 @@ pub struct ExportArgs {
 
 /// One record or delete. Bytes that are not UTF-8 go into the `_base64` fields.
 #[derive(Default, Serialize)]
-struct Line<'a> {
+pub(crate) struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -63,6 +64,8 @@ struct Line<'a> {
     end_base64: Option<String>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     delete: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lost: Option<&'a LostWrite>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde calls it with a reference")]
@@ -77,33 +80,31 @@ fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
     }
 }
 
-pub(crate) fn write_put(
-    out: &mut impl Write,
-    key: &[u8],
-    value: &[u8],
-    expiry_us: u64,
-    metadata: &Metadata,
-) -> std::io::Result<()> {
-    let (key, key_base64) = text_or_base64(key);
-    let (value, value_base64) = text_or_base64(value);
-    let lease = (metadata.lease != 0).then(|| metadata.lease.to_string());
-    let metadata_base64 = (!metadata.fields.is_empty()).then(|| base64(&metadata.fields));
-    write_line(
-        out,
-        &Line { key, key_base64, value, value_base64, expiry_us, lease, metadata_base64, ..Line::default() },
-    )
-}
+impl<'a> Line<'a> {
+    pub(crate) fn put(key: &'a [u8], value: &'a [u8], expiry_us: u64, metadata: &Metadata) -> Self {
+        let (key, key_base64) = text_or_base64(key);
+        let (value, value_base64) = text_or_base64(value);
+        let lease = (metadata.lease != 0).then(|| metadata.lease.to_string());
+        let metadata_base64 = (!metadata.fields.is_empty()).then(|| base64(&metadata.fields));
+        Self { key, key_base64, value, value_base64, expiry_us, lease, metadata_base64, ..Self::default() }
+    }
 
-/// Writes the delete of a key or, with `end`, of all keys from `key` up to but not including `end`.
-pub(crate) fn write_delete(out: &mut impl Write, key: &[u8], end: Option<&[u8]>) -> std::io::Result<()> {
-    let (key, key_base64) = text_or_base64(key);
-    let (end, end_base64) = end.map(text_or_base64).unwrap_or_default();
-    write_line(out, &Line { key, key_base64, end, end_base64, delete: true, ..Line::default() })
-}
+    /// The delete of a key or, with `end`, of all keys from `key` up to but not including `end`.
+    pub(crate) fn delete(key: &'a [u8], end: Option<&'a [u8]>) -> Self {
+        let (key, key_base64) = text_or_base64(key);
+        let (end, end_base64) = end.map(text_or_base64).unwrap_or_default();
+        Self { key, key_base64, end, end_base64, delete: true, ..Self::default() }
+    }
 
-fn write_line(out: &mut impl Write, line: &Line<'_>) -> std::io::Result<()> {
-    serde_json::to_writer(&mut *out, line)?;
-    out.write_all(b"\n")
+    /// Marks the line as a part of a lost write.
+    pub(crate) fn of_lost(self, write: &'a LostWrite) -> Self {
+        Self { lost: Some(write), ..self }
+    }
+
+    pub(crate) fn write(&self, out: &mut impl Write) -> std::io::Result<()> {
+        serde_json::to_writer(&mut *out, self)?;
+        out.write_all(b"\n")
+    }
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result<Exit> {
@@ -117,7 +118,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result
     let mut records = 0u64;
     let mut bytes = 0u64;
     while let Some((entry, metadata)) = entries.next().await? {
-        write_put(&mut out, &entry.key, &entry.value, entry.expiry_us, &metadata)?;
+        Line::put(&entry.key, &entry.value, entry.expiry_us, &metadata).write(&mut out)?;
         records += 1;
         let before = bytes;
         bytes += (entry.key.len() + entry.value.len()) as u64;

@@ -18,7 +18,7 @@ use mainstay_status::format::{size, time};
 use mainstay_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
-use crate::data::export::write_put;
+use crate::data::export::Line;
 use crate::output;
 
 /// Runs a restore in a new directory that only this user can read, and removes that whatever the result is.
@@ -79,7 +79,8 @@ fn print_keys(keys: &RestoredKeys, stop: &CancellationToken) -> anyhow::Result<(
         }
         let PortableMetadata { lease, fields } =
             PortableMetadata::of(value.metadata).map_err(mainstay_engine::Error::from)?;
-        write_put(&mut out, entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields })?;
+        Line::put(entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields })
+            .write(&mut out)?;
         printed += 1;
     }
     out.flush()?;

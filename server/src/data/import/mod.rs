@@ -7,6 +7,7 @@ mod ambiguity;
 mod csv;
 mod etcd;
 mod lines;
+mod lost;
 mod quota;
 mod read;
 mod record;
@@ -32,15 +33,18 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::bulk::BulkWriter;
 use super::put::AckLevel;
 use crate::backup::parse_rate;
+use crate::notation::Notation;
 use crate::progress::Progress;
 use crate::{GlobalArgs, connect, output};
 use csv::ColumnArgs;
 use etcd::EtcdArgs;
 use lines::LineReader;
+pub(crate) use lost::LostWrite;
+use lost::{LostWriteJudge, Outcome};
 use quota::RetryQueue;
 use read::{Batch, BatchReader, BatchSize, InputError};
 pub(crate) use record::INCOMPLETE;
-use record::OperationKind;
+use record::Operation;
 
 /// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.
 const IN_FLIGHT_BYTES: u64 = 4 << 20;
@@ -60,6 +64,9 @@ Each line is one record: {\"key\":\"a\",\"value\":\"1\"}. For bytes that are not
 and \"value_base64\". \"ttl_ms\" or \"expiry_us\" let a record expire. {\"key\":\"a\",\"delete\":true}
 deletes a key; with \"end\":\"b\", it deletes all keys from a up to but not including b.
 A CSV file needs a header, such as key,value or key;value;ttl_ms.
+
+A write from `cluster lost-writes --export` is applied only if none of its keys has changed since. The import lists
+the others, and exits with 3.
 
 Each batch is atomic. The import stops at the first error and names the line. You can safely run it again.")]
 pub struct ImportArgs {
@@ -96,6 +103,10 @@ struct Tally {
     lease_ended: u64,
     /// Number of records that `--if-absent` has left out.
     left_out: u64,
+    /// Number of records of lost writes that were left out, because a key has changed since, or may have.
+    outdated: u64,
+    /// Number of records of lost writes that the cluster already has.
+    present: u64,
     bytes: u64,
     last_lsn: u64,
     degraded: bool,
@@ -127,38 +138,71 @@ struct BatchResult {
     result: Result<Written, Error>,
 }
 
-async fn send(bulk: &BulkWriter, queue: &RetryQueue, batch: Batch, if_absent: bool) -> BatchResult {
-    let mut tally = Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
-    let keys = batch.keys().collect();
-    if if_absent {
-        let result = absent::write(bulk, queue, batch.operations).await.map(|(written, puts, lease_ended)| {
-            tally.left_out = tally.records.saturating_sub(puts as u64);
-            tally.lease_ended = lease_ended as u64;
-            tally.records = puts.saturating_sub(lease_ended) as u64;
-            written
-        });
-        return BatchResult { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result };
-    }
-    let mut write = Write::new();
-    let empty = batch.operations.is_empty();
-    for operation in batch.operations {
-        let key = operation.key;
-        write = match operation.kind {
-            OperationKind::Put { value, ttl, metadata } => write.rewrite(key, value, ttl, &metadata),
-            OperationKind::Delete => write.delete(key),
-            OperationKind::DeleteRange(end) => write.delete_range(key, end),
+/// Writes the batches of one import.
+struct Sender {
+    bulk: BulkWriter,
+    queue: RetryQueue,
+    lost: LostWriteJudge,
+    if_absent: bool,
+}
+
+impl Sender {
+    async fn send(&self, batch: Batch) -> BatchResult {
+        let mut tally =
+            Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
+        let keys = batch.keys().collect();
+        let Batch { first_line, last_line, operations, lost, .. } = batch;
+        let result = match lost {
+            // All records had expired.
+            _ if operations.is_empty() => Ok(Written::default()),
+            _ if self.if_absent => self.send_if_absent(operations, &mut tally).await,
+            Some(lost) => self.send_lost(&lost, operations, first_line, &mut tally).await,
+            None => self.send_all(operations, &mut tally).await,
         };
+        BatchResult { first_line, last_line, tally, keys, result }
     }
-    let result = match empty {
-        // All records had expired.
-        true => Ok(Written::default()),
-        false => queue.write(bulk, write).await.map(|(written, skipped)| {
-            tally.lease_ended = skipped.len() as u64;
-            tally.records = tally.records.saturating_sub(tally.lease_ended);
-            written
-        }),
-    };
-    BatchResult { first_line: batch.first_line, last_line: batch.last_line, tally, keys, result }
+
+    async fn send_all(&self, operations: Vec<Operation>, tally: &mut Tally) -> Result<Written, Error> {
+        let write = operations.into_iter().fold(Write::new(), |write, operation| operation.add_to(write));
+        let (written, skipped) = self.queue.write(&self.bulk, write).await?;
+        tally.lease_ended = skipped.len() as u64;
+        tally.records = tally.records.saturating_sub(tally.lease_ended);
+        Ok(written)
+    }
+
+    async fn send_if_absent(&self, operations: Vec<Operation>, tally: &mut Tally) -> Result<Written, Error> {
+        let (written, puts, lease_ended) = absent::write(&self.bulk, &self.queue, operations).await?;
+        tally.left_out = tally.records.saturating_sub(puts as u64);
+        tally.lease_ended = lease_ended as u64;
+        tally.records = puts.saturating_sub(lease_ended) as u64;
+        Ok(written)
+    }
+
+    async fn send_lost(
+        &self,
+        lost: &LostWrite,
+        operations: Vec<Operation>,
+        line: u64,
+        tally: &mut Tally,
+    ) -> Result<Written, Error> {
+        let list = |key: &[u8], why: &str| {
+            output::eprint(format!("line {line}: left out, because {} {why}", Notation::default().column(key)));
+        };
+        match self.lost.apply(&self.queue, lost, operations).await? {
+            Outcome::Applied { written, lease_ended } => {
+                lease_ended.iter().for_each(|key| list(key, "has a lease that has ended"));
+                tally.lease_ended = lease_ended.len() as u64;
+                tally.records = tally.records.saturating_sub(tally.lease_ended);
+                return Ok(written);
+            }
+            Outcome::Present => tally.present = std::mem::take(&mut tally.records),
+            Outcome::LeftOut { key, why } => {
+                list(&key, why);
+                tally.outdated = std::mem::take(&mut tally.records);
+            }
+        }
+        Ok(Written::default())
+    }
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> {
@@ -179,12 +223,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result
             batch
         }
     });
-    let import = Import {
-        bulk: bulk.clone(),
-        if_absent: args.if_absent,
-        parallel: usize::from(args.parallel),
-        input: input.boxed(),
-    };
+    let lost = LostWriteJudge::new(bulk.clone());
+    let sender = Sender { bulk: bulk.clone(), queue: RetryQueue::default(), lost, if_absent: args.if_absent };
+    let import = Import { sender, parallel: usize::from(args.parallel), input: input.boxed() };
     let (tally, failure) =
         import.run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || counted(t.records, "record"))).await;
     progress.clear();
@@ -198,7 +239,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result
             let seconds = progress.seconds();
             let summary = Summary { tally, seconds, records_per_second: tally.records as f64 / seconds.max(1e-9) };
             output::print(global.output, &summary, || text(&summary))?;
-            Ok(if tally.degraded { Exit::Warnings } else { Exit::Ok })
+            Ok(if tally.degraded || tally.outdated > 0 { Exit::Warnings } else { Exit::Ok })
         }
         Some(Failure::Interrupted) => {
             output::eprint(format!(
@@ -237,9 +278,15 @@ fn text(s: &Summary) -> String {
     };
     let left_out =
         if t.left_out > 0 { format!("; left out {} because of --if-absent", t.left_out) } else { String::new() };
+    let outdated = if t.outdated > 0 {
+        format!("; left out {} whose keys have changed since, or may have", t.outdated)
+    } else {
+        String::new()
+    };
+    let present = if t.present > 0 { format!("; the cluster already had {}", t.present) } else { String::new() };
     let degraded = if t.degraded { "; the cluster is degraded" } else { "" };
     format!(
-        "imported {}{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{left_out}{degraded}",
+        "imported {}{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{left_out}{outdated}{present}{degraded}",
         counted(t.records, "record"),
         size::bytes(t.bytes),
         s.seconds,
@@ -249,8 +296,7 @@ fn text(s: &Summary) -> String {
 }
 
 struct Import {
-    bulk: BulkWriter,
-    if_absent: bool,
+    sender: Sender,
     parallel: usize,
     input: BoxStream<'static, Result<Batch, InputError>>,
 }
@@ -260,7 +306,7 @@ impl Import {
     async fn run(mut self, mut progress: impl FnMut(&Tally)) -> (Tally, Option<Failure>) {
         let mut tally = Tally::default();
         let mut failure: Option<Failure> = None;
-        let queue = RetryQueue::default();
+        let queue = &self.sender.queue;
         let mut in_flight = FuturesUnordered::new();
         // Hashes of the keys in flight. A batch that shares a key with one of them waits, so that
         // writes to the same key stay in order. A hash collision only causes an unnecessary wait.
@@ -290,7 +336,7 @@ impl Import {
                 is_range = batch.is_range();
                 bytes_in_flight += batch.bytes;
                 keys_in_flight.extend(batch.keys());
-                in_flight.push(send(&self.bulk, &queue, batch, self.if_absent));
+                in_flight.push(self.sender.send(batch));
             }
             if in_flight.is_empty() && (is_failed || (ended && waiting.is_none())) {
                 return (tally, failure);
@@ -329,6 +375,8 @@ fn record_result(sent: BatchResult, tally: &mut Tally, failure: &mut Option<Fail
             tally.expired += sent.tally.expired;
             tally.lease_ended += sent.tally.lease_ended;
             tally.left_out += sent.tally.left_out;
+            tally.outdated += sent.tally.outdated;
+            tally.present += sent.tally.present;
             tally.bytes += sent.tally.bytes;
             tally.last_lsn = tally.last_lsn.max(written.lsn);
             tally.degraded |= written.degraded;

@@ -10,7 +10,8 @@ use tokio::sync::mpsc;
 
 use super::csv::{ColumnArgs, Header};
 use super::lines::LineReader;
-use super::record::{self, Operation};
+use super::lost::LostWrite;
+use super::record::{self, Operation, ParsedLine};
 
 /// Maximum size of a batch. A larger record gets its own batch.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +45,9 @@ pub(super) struct Batch {
     pub(super) bytes: u64,
     /// One operation per key: the last one in the batch.
     pub(super) operations: Vec<Operation>,
+    has_range: bool,
+    /// Set if the batch is one lost write, whatever its size.
+    pub(super) lost: Option<Box<LostWrite>>,
     by_key: HashMap<u64, usize>,
 }
 
@@ -69,11 +73,14 @@ impl Batch {
 
     /// Whether this batch deletes a range. Such a batch must not run at the same time as another.
     pub(super) fn is_range(&self) -> bool {
-        self.operations.first().is_some_and(Operation::is_range)
+        self.has_range
     }
 
     /// Whether `next` must go into a new batch.
-    fn is_full(&self, next: &Operation, size: BatchSize) -> bool {
+    fn is_full(&self, next: &Operation, lost: &Option<Box<LostWrite>>, size: BatchSize) -> bool {
+        if self.lost.is_some() || lost.is_some() {
+            return self.records > 0 && self.lost != *lost;
+        }
         let same = self.by_key.get(&hash(&next.key)).and_then(|i| self.operations.get(*i));
         let clash = same.is_some_and(|o| o.key != next.key) || next.is_range() || self.is_range();
         let is_large = self.operations.len() >= size.records || self.bytes + next.bytes() > size.bytes;
@@ -87,8 +94,15 @@ impl Batch {
         self.last_line = line;
         self.records += 1;
         self.bytes += operation.bytes();
-        let at = *self.by_key.entry(hash(&operation.key)).or_insert(self.operations.len());
-        match self.operations.get_mut(at) {
+        self.has_range |= operation.is_range();
+        let next = self.operations.len();
+        let at = *self.by_key.entry(hash(&operation.key)).or_insert(next);
+        if self.has_range {
+            // Only a lost write has other operations beside a range. The cluster executes its puts last, whatever their order was.
+            self.operations.retain(|earlier| !operation.replaces(earlier));
+            return self.operations.push(operation);
+        }
+        match self.operations.get_mut(at).filter(|earlier| operation.replaces(earlier)) {
             Some(earlier) => *earlier = operation,
             None => self.operations.push(operation),
         }
@@ -125,20 +139,22 @@ impl BatchReader {
                 header = Some(Header::find(lines, &self.columns).map_err(invalid)?);
                 continue;
             }
-            let operation = match &mut header {
+            let parsed = match &mut header {
                 None => record::parse(&lines.text, time::now_us()),
                 Some(header) => match header.read(lines).map_err(invalid)? {
-                    Some(row) => record::operation(row, time::now_us()),
+                    Some(row) => record::check(row, time::now_us()),
                     None => continue,
                 },
             };
-            let Some(operation) = operation.map_err(invalid)? else {
+            let ParsedLine { operation, lost } = parsed.map_err(invalid)?;
+            let Some(operation) = operation else {
                 batch.expired += 1;
                 continue;
             };
-            if batch.is_full(&operation, self.size) && !send(std::mem::take(&mut batch)) {
+            if batch.is_full(&operation, &lost, self.size) && !send(std::mem::take(&mut batch)) {
                 return Ok(());
             }
+            batch.lost = lost;
             batch.add(line, operation);
         }
         if batch.records > 0 || batch.expired > 0 {

@@ -4,12 +4,13 @@ use std::borrow::Cow;
 use std::sync::Once;
 use std::time::Duration;
 
-use mainstay_client::Metadata;
+use mainstay_client::{Metadata, Write};
 use mainstay_status::format::text::unbase64;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::lines::FORMATS;
+use super::lost::LostWrite;
 use crate::connect::{check_key, check_value};
 use crate::output;
 
@@ -64,6 +65,23 @@ impl Operation {
         (self.key.len() + more) as u64
     }
 
+    pub(super) fn add_to(self, write: Write) -> Write {
+        match self.kind {
+            OperationKind::Put { value, ttl, metadata } => write.rewrite(self.key, value, ttl, &metadata),
+            OperationKind::Delete => write.delete(self.key),
+            OperationKind::DeleteRange(end) => write.delete_range(self.key, end),
+        }
+    }
+
+    /// Whether this operation leaves nothing of an earlier one.
+    pub(super) fn replaces(&self, earlier: &Self) -> bool {
+        match &self.kind {
+            _ if earlier.is_range() => false,
+            OperationKind::DeleteRange(end) => self.key <= earlier.key && (end.is_empty() || earlier.key < *end),
+            _ => self.key == earlier.key,
+        }
+    }
+
     pub(super) const fn is_range(&self) -> bool {
         matches!(self.kind, OperationKind::DeleteRange(_))
     }
@@ -88,6 +106,7 @@ pub(super) struct Record<'a> {
     pub(super) delete: bool,
     pub(super) end: Option<Cow<'a, str>>,
     pub(super) end_base64: Option<Cow<'a, str>>,
+    lost: Option<Box<LostWrite>>,
 }
 
 /// Deserializes a whole number. Also accepts `3600000.0`, as spreadsheets and similar programs write it.
@@ -100,8 +119,16 @@ fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64
 /// The last line of an export or a restore that has failed. No release knows its field, so every `import` rejects it.
 pub(crate) const INCOMPLETE: &str = r#"{"error":"the restore has failed, so this output is incomplete"}"#;
 
-/// Parses a line of JSON. Returns `None` if the record has expired.
-pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String> {
+/// What a line asks for.
+pub(super) struct ParsedLine {
+    /// `None` if the record has expired.
+    pub(super) operation: Option<Operation>,
+    /// The lost write that the line is a part of.
+    pub(super) lost: Option<Box<LostWrite>>,
+}
+
+/// Parses a line of JSON.
+pub(super) fn parse(line: &str, now_us: u64) -> Result<ParsedLine, String> {
     match line.trim() {
         "null" => return Err("the line is null, not an object with \"key\" and \"value\"".to_owned()),
         "{" => return Err("each object must be on one line; use `jq -c . FILE | mainstay import -`".to_owned()),
@@ -120,7 +147,19 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<Option<Operation>, String
         let unit = unknown.and_then(resembled).map_or("", unit_of);
         format!("{} (column {}){unit}", text.split(" at line ").next().unwrap_or_default(), e.column())
     });
-    parsed.and_then(|record| operation(record, now_us)).map_err(|what| wrong_type(line).unwrap_or(what))
+    parsed.and_then(|record| check(record, now_us)).map_err(|what| wrong_type(line).unwrap_or(what))
+}
+
+/// Checks the fields of a record.
+pub(super) fn check(mut record: Record<'_>, now_us: u64) -> Result<ParsedLine, String> {
+    let lost = record.lost.take();
+    let operation = operation(record, now_us)?;
+    let deletes_all = |op: &Operation| op.key.is_empty() && op.kind == OperationKind::DeleteRange(Vec::new());
+    // A script with unset variables writes such a line. The conditions of a lost write protect the newer keys.
+    if lost.is_none() && operation.as_ref().is_some_and(deletes_all) {
+        return Err("\"key\" and \"end\" are both empty; to delete all keys, use `mainstay delete --all`".to_owned());
+    }
+    Ok(ParsedLine { operation, lost })
 }
 
 /// Explains a key or a value that is not a string.
@@ -137,7 +176,7 @@ fn wrong_type(line: &str) -> Option<String> {
 }
 
 /// Returns the operation of a record, or `None` if the record has expired.
-pub(super) fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operation>, String> {
+fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operation>, String> {
     let key = bytes("key", parsed.key, parsed.key_base64)?;
     let has_end = parsed.end.is_some() || parsed.end_base64.is_some();
     if parsed.delete {
@@ -214,7 +253,7 @@ mod tests {
             OperationKind::Put { ttl, .. } => ttl.map(|t| t.as_millis()),
             other => panic!("{other:?}"),
         };
-        let ttl = |rest: &str| parse(&line(rest), 1_000_000).map(|o| o.map(ttl_of));
+        let ttl = |rest: &str| parse(&line(rest), 1_000_000).map(|line| line.operation.map(ttl_of));
         assert_eq!(ttl("\"ttl_ms\":5"), Ok(Some(Some(5))));
         assert_eq!(ttl("\"ttl_ms\":3600000.0"), Ok(Some(Some(3_600_000))));
         assert!(ttl("\"ttl_ms\":1.5").is_err());

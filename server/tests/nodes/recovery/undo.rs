@@ -214,3 +214,36 @@ fn an_empty_key_gets_a_warning() {
         );
     }
 }
+
+#[test]
+fn an_empty_selector_changes_no_key_without_all() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    node.start();
+    let put = |key| json(&["put", key, "1", "--endpoints", &node.client], &[0])["lsn"].to_string();
+    let [first, _, last] = ["a", "b", "c"].map(put);
+    let file = scratch.join("all.jsonl").display().to_string();
+    std::fs::write(&file, r#"{"key":"","end":"","delete":true}"#).unwrap();
+    check_refusal(&node.run(&["import", &file]), "import", 1, &["--all"]);
+    for command in [
+        &["delete", "--prefix", ""][..],
+        &["delete", "", "--prefix"],
+        &["delete", "--prefix", "", "--hex"],
+        &["delete", "--range", "", ""],
+        &["delete", "--range", "b", ""],
+        &["delete", "--range", "", "b"],
+        &["delete", "--prefix", "a", "--all"],
+        &["undo", "--prefix", "", "--to", &first],
+        &["undo", "--prefix", "", "--write", &last],
+    ] {
+        check_refusal(&node.run(&[command, &["--yes"]].concat()), &command.join(" "), 2, &["--all"]);
+    }
+    for (command, left) in [
+        (&["delete", "--range", "c", "", "--all"][..], "a\t1\nb\t1\n"),
+        (&["undo", "--all", "--to", &first], "a\t1\n"),
+        (&["delete", "--all"], ""),
+    ] {
+        succeed(&[command, &["--yes", "--endpoints", &node.client]].concat());
+        assert_eq!(succeed(&["scan", "--endpoints", &node.client]), left, "{command:?}");
+    }
+}

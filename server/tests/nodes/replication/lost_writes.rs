@@ -60,35 +60,50 @@ async fn acknowledged_writes_that_a_forced_failover_lost_can_be_imported_again()
     let scratch = Scratch::new();
     let mut divided = Divided::start(&scratch, "async").await;
     let nodes = divided.cluster.endpoint_list();
+    let holder = divided.cluster.client();
+    let lease = holder.lease(Duration::from_secs(600)).await.unwrap();
+    holder.write(Write::new().put("kept", "1").replicated()).await.unwrap();
+    divided.cluster.settled().await;
     let client = divided.isolate();
     let lost = client.write(Write::new().put("lost", b"\xff").delete("old")).await.unwrap();
     client.write(Write::new().delete_range("range/", "range0")).await.unwrap();
+    client.write(Write::new().put("again/1", "1").delete_range("again/", "again0").put("again/2", "1")).await.unwrap();
+    client.put("lost", b"\xfe").await.unwrap();
+    // The cluster changes a key of each of these writes after the failover.
+    client.write(Write::new().put("kept", "older").put("with kept", "1")).await.unwrap();
+    client.put("session", "1").await.unwrap();
+    client.write(Write::new().delete_range("new/", "new0")).await.unwrap();
+    client.write(Write::new().put_leased("lock", "", &lease)).await.unwrap();
     divided.fail_over();
     let promote = ["cluster", "promote", "--accept-loss", "--yes", "--endpoints", &nodes];
     let _ = until("a forced failover", || async { mainstay(&promote) }, |out| out.status.success()).await;
-    succeed(&["put", "kept", "2", "--endpoints", &nodes]);
+    for command in [&["put", "kept", "2"][..], &["delete", "session"], &["put", "new/1", "1"]] {
+        succeed(&[command, &["--endpoints", &nodes]].concat());
+    }
+    holder.revoke_id(lease.id()).await.unwrap();
 
     let list = divided.lost_writes().await;
     let [entry] = &list["lost"].as_array().unwrap()[..] else { panic!("{list}") };
     assert_eq!((&entry["node"], &entry["committed"]), (&divided.primary.into(), &"possibly".into()), "{list}");
-    assert_eq!((&entry["first_lsn"], &entry["writes"]), (&lost.lsn.into(), &2.into()), "{list}");
+    assert_eq!((&entry["first_lsn"], &entry["writes"]), (&lost.lsn.into(), &8.into()), "{list}");
     let file = entry["path"].as_str().unwrap();
     let table = succeed(&["cluster", "lost-writes", "--endpoints", &nodes]);
     assert!(table.contains(file), "{table}");
 
     let export = succeed(&["cluster", "lost-writes", file, "--export", "--endpoints", &nodes]);
-    let lines = [
-        r#"{"key":"lost","value_base64":"/w=="}"#,
-        r#"{"key":"old","delete":true}"#,
-        r#"{"key":"range/","end":"range0","delete":true}"#,
-    ];
-    assert_eq!(export.lines().collect::<Vec<_>>(), lines);
     let exported = scratch.join("lost.jsonl");
     std::fs::write(&exported, export).unwrap();
-    succeed(&["import", exported.to_str().unwrap(), "--endpoints", &nodes]);
     let client = Client::connect(divided.cluster.endpoints()).unwrap();
-    for (key, value) in [("lost", Some(&b"\xff"[..])), ("old", None), ("range/1", None), ("kept", Some(b"2"))] {
-        assert_eq!(client.get(key).await.unwrap().map(|e| e.value).as_deref(), value, "{key}");
+    for _ in ["the first import", "a repeated one"] {
+        let imported = mainstay(&["import", exported.to_str().unwrap(), "--endpoints", &nodes]);
+        let listed = String::from_utf8_lossy(&imported.stderr);
+        let reasons = ["kept has changed", "session has changed", "new/ has changed", "lock has a lease"];
+        assert!(imported.status.code() == Some(3) && reasons.iter().all(|why| listed.contains(why)), "{imported:?}");
+        let keys = succeed(&["scan", "--keys-only", "--endpoints", &nodes]);
+        assert_eq!(keys, "again/2\nkept\nlost\nnew/1\n");
+        for (key, value) in [("lost", &b"\xfe"[..]), ("kept", b"2")] {
+            assert_eq!(client.get(key).await.unwrap().unwrap().value, value, "{key}");
+        }
     }
     // The old data directory is deleted, because the file has all lost writes.
     let data = std::fs::read_dir(&divided.cluster.node(divided.primary).data).unwrap();
@@ -117,5 +132,6 @@ async fn a_write_with_an_unknown_outcome_is_listed_as_never_committed() {
     assert!(list["lost"][0]["damage"].is_string(), "{list}");
     let export = mainstay(&["cluster", "lost-writes", "--export", "--endpoints", &nodes]);
     assert_eq!(export.status.code(), Some(3));
-    assert_eq!(String::from_utf8(export.stdout).unwrap(), "{\"key\":\"kept\",\"value\":\"unknown\"}\n");
+    let line: Value = serde_json::from_slice(&export.stdout).unwrap();
+    assert_eq!([&line["key"], &line["value"]], ["kept", "unknown"]);
 }
