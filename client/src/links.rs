@@ -25,7 +25,19 @@ impl Client {
     /// # Errors
     /// `BAD_REQUEST` if an argument is invalid, or `REFUSED` if the cluster cannot have a link now.
     pub async fn invite_link(&self, name: &str, addresses: &[String]) -> Result<v1::Invitation> {
-        let request = &v1::InviteRequest { name: name.to_owned(), addresses: addresses.to_vec() };
+        self.invite_link_with(&v1::InviteRequest {
+            name: name.to_owned(),
+            addresses: addresses.to_vec(),
+            insecure: false,
+        })
+        .await
+    }
+
+    /// Like [`Client::invite_link`], with all options.
+    ///
+    /// # Errors
+    /// The same as [`Client::invite_link`].
+    pub async fn invite_link_with(&self, request: &v1::InviteRequest) -> Result<v1::Invitation> {
         let call = |a: Attempt| async move { a.links().invite(a.request(request.clone())).await };
         Ok(self.at_primary(CallKind::Change, call).await?.into_inner())
     }
@@ -45,7 +57,15 @@ impl Client {
         replace: bool,
     ) -> Result<v1::JoinLinkResponse> {
         let (name, addresses) = (name.to_owned(), addresses.to_vec());
-        let request = &v1::JoinLinkRequest { invitation: Some(invitation), name, addresses, replace };
+        let invitation = Some(invitation);
+        self.join_link_with(&v1::JoinLinkRequest { invitation, name, addresses, replace, insecure: false }).await
+    }
+
+    /// Like [`Client::join_link`], with all options.
+    ///
+    /// # Errors
+    /// The same as [`Client::join_link`].
+    pub async fn join_link_with(&self, request: &v1::JoinLinkRequest) -> Result<v1::JoinLinkResponse> {
         let call = |a: Attempt| async move { a.links().join(a.request(request.clone())).await };
         Ok(self.at_primary(CallKind::Change, call).await?.into_inner())
     }

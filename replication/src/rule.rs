@@ -196,6 +196,29 @@ pub struct CommitRule {
     pub policy: Policy,
 }
 
+/// The part of a rule that says how many copies a write needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Copies {
+    /// The commit mode.
+    pub mode: Mode,
+    /// Mode `sync`: minimum number of copies of an acknowledged write.
+    pub min_in_sync: u8,
+}
+
+impl Copies {
+    /// Lowers the number as far as necessary for this many voters with data.
+    #[must_use]
+    pub fn within(self, nodes: usize) -> Self {
+        let nodes = u8::try_from(nodes).unwrap_or(u8::MAX);
+        let mode = match self.mode {
+            Mode::SemiSync { .. } if nodes <= 1 => Mode::Quorum,
+            Mode::SemiSync { k } => Mode::SemiSync { k: k.min(nodes - 1) },
+            mode => mode,
+        };
+        Self { mode, min_in_sync: self.min_in_sync.min(nodes) }
+    }
+}
+
 /// A rule that cannot work.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RuleError {
@@ -232,6 +255,12 @@ impl CommitRule {
         };
         let has = self.data().len();
         if needs > has { Err(RuleError::TooFew { mode: self.mode, needs, has }) } else { Ok(()) }
+    }
+
+    /// How many copies a write needs.
+    #[must_use]
+    pub const fn copies(&self) -> Copies {
+        Copies { mode: self.mode, min_in_sync: self.min_in_sync }
     }
 
     /// The oldest format of a cluster that can store this rule.

@@ -1652,6 +1652,12 @@ pub struct LinkContact {
     /// Whether it checks users. Releases that do not say so check them if they use TLS.
     #[prost(bool, optional, tag = "5")]
     pub checks_users: ::core::option::Option<bool>,
+    /// Its setting `access.anonymous_role`, or empty.
+    #[prost(string, tag = "6")]
+    pub anonymous_role: ::prost::alloc::string::String,
+    /// The cluster that stores this contact has allowed that the other one protects its keys less. Ignored in a request.
+    #[prost(bool, tag = "7")]
+    pub insecure: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InviteRequest {
@@ -1661,6 +1667,9 @@ pub struct InviteRequest {
     /// Addresses at which the other cluster reaches this one. If empty, those that the members advertise to clients.
     #[prost(string, repeated, tag = "2")]
     pub addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Accept a cluster that protects its keys less than this one, for example without TLS or users.
+    #[prost(bool, tag = "3")]
+    pub insecure: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Invitation {
@@ -1684,6 +1693,9 @@ pub struct JoinLinkRequest {
     /// Replace the keys of this cluster with those of the group. Otherwise a cluster with keys cannot join.
     #[prost(bool, tag = "4")]
     pub replace: bool,
+    /// As in `InviteRequest`.
+    #[prost(bool, tag = "5")]
+    pub insecure: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinLinkResponse {
@@ -1712,10 +1724,10 @@ pub struct ListLinksResponse {
     /// Clusters that are linked to a linked cluster, but not to this one.
     #[prost(message, repeated, tag = "5")]
     pub missing: ::prost::alloc::vec::Vec<LinkedCluster>,
-    /// Whether this cluster uses TLS. Only `ListLinks` sets it.
+    /// Whether this cluster uses TLS.
     #[prost(bool, tag = "6")]
     pub uses_tls: bool,
-    /// Whether it checks users. Only `ListLinks` sets it.
+    /// Whether it checks users.
     #[prost(bool, optional, tag = "7")]
     pub checks_users: ::core::option::Option<bool>,
 }
@@ -1767,6 +1779,9 @@ pub struct LinkStatus {
     /// Whether the other cluster checked users when this one last read from it, if it has said so.
     #[prost(bool, optional, tag = "16")]
     pub checks_users: ::core::option::Option<bool>,
+    /// Whether the link was created with `insecure`.
+    #[prost(bool, tag = "17")]
+    pub insecure: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LinkComparison {
@@ -3230,6 +3245,12 @@ pub struct StatusResponse {
     /// What endangers the backups of this node, although they work now: a key that was replaced, or the options of a mount.
     #[prost(string, repeated, tag = "43")]
     pub backup_warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// On a primary: the mode that a promotion has lowered, and that returns with the nodes, such as "sync --min-in-sync 2".
+    #[prost(string, tag = "44")]
+    pub awaited_mode: ::prost::alloc::string::String,
+    /// The settings of this node that the cluster does not follow, such as "replication.min_in_sync=2".
+    #[prost(string, repeated, tag = "45")]
+    pub differing_settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsersStatus {

@@ -738,10 +738,7 @@ impl Core {
 
 /// Weakens a rule that the remaining members could not satisfy.
 fn reduce_to_members(rule: &mut CommitRule) {
-    let data = u8::try_from(rule.data().len()).unwrap_or(u8::MAX);
-    rule.min_in_sync = rule.min_in_sync.min(data);
-    if let Mode::SemiSync { k } = rule.mode {
-        let k = k.min(data.saturating_sub(1));
-        rule.mode = if k == 0 { Mode::Quorum } else { Mode::SemiSync { k } };
-    }
+    let possible = rule.copies().within(rule.data().len());
+    rule.mode = possible.mode;
+    rule.min_in_sync = possible.min_in_sync;
 }

@@ -269,7 +269,11 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
         None if args.mode() == Mode::Sync && args.min_in_sync.is_none() => {
             // Only the primary is sure to know the present minimum, which must not be lowered.
             let primary = connect::primary_status(global).await?;
-            client.set_mode(&args.mode, if primary.mode() == Mode::Sync { primary.min_in_sync } else { 1 }).await?;
+            let is_sync = primary.mode() == Mode::Sync;
+            // Confirming a minimum that a promotion has lowered would keep it forever.
+            if !is_sync || primary.awaited_mode.is_empty() {
+                client.set_mode(&args.mode, if is_sync { primary.min_in_sync } else { 1 }).await?;
+            }
         }
         None => client.set_mode(&args.mode, args.min_in_sync.or(now.map(|s| s.min_in_sync)).unwrap_or(1)).await?,
     }
@@ -295,7 +299,7 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
             };
             format!(
                 "the cluster now runs in mode {}{bound}; if the nodes' own settings have another replication.mode \
-             (--mode), --loss or --max-lag, remove that setting before they restart{warnings}",
+             (--mode), --min-in-sync, --loss or --max-lag, remove that setting before they restart{warnings}",
                 args.mode
             )
         },

@@ -8,7 +8,7 @@ use anyhow::Context;
 use clap::Args;
 use mainstay_client::Client;
 use mainstay_node::codes::Exit;
-use mainstay_proto::v1::Invitation;
+use mainstay_proto::v1::{Invitation, InviteRequest, JoinLinkRequest};
 use mainstay_status::format::plural::counted_as;
 use mainstay_status::format::text::{base64, unbase64};
 use mainstay_status::format::{size, time};
@@ -25,15 +25,18 @@ use crate::output::{self, OutputFormat};
 const START: &str = "mainstay-invitation:";
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// How the other cluster knows this one.
+/// This cluster's side of a link.
 #[derive(Debug, Args)]
-struct Identity {
+struct SideArgs {
     /// Name of this cluster, such as eu [default: its current name, or the start of its ID]
     #[arg(long)]
     name: Option<String>,
     /// Where the other cluster reaches this one, separated by commas [default: where the nodes serve clients]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     addresses: Vec<String>,
+    /// Allow that the other cluster lacks the TLS or the users of this one, which exposes all keys to its callers
+    #[arg(long)]
+    insecure: bool,
 }
 
 /// Print an invitation that one other cluster can use within an hour
@@ -46,7 +49,7 @@ Examples:
 Keep the invitation secret: the cluster that joins can read and change all keys.")]
 pub struct InviteArgs {
     #[command(flatten)]
-    this: Identity,
+    this: SideArgs,
 }
 
 /// Link this cluster with the one that printed an invitation
@@ -62,7 +65,7 @@ pub struct JoinArgs {
     /// The file with the invitation; - reads stdin
     file: std::path::PathBuf,
     #[command(flatten)]
-    this: Identity,
+    this: SideArgs,
     /// Replace the keys of this cluster with those of the other one, unless it is still in the group
     #[arg(long)]
     replace: bool,
@@ -79,7 +82,9 @@ pub(super) async fn invite(global: &GlobalArgs, client: &Client, args: InviteArg
         addresses: &'a [String],
         expires: &'a str,
     }
-    let invitation = client.invite_link(&args.this.name.unwrap_or_default(), &args.this.addresses).await?;
+    let SideArgs { name: own_name, addresses, insecure } = args.this;
+    let invitation =
+        client.invite_link_with(&InviteRequest { name: own_name.unwrap_or_default(), addresses, insecure }).await?;
     let text = format!("{START}{}", base64(&invitation.encode_to_vec()));
     let expires = time::utc_seconds(invitation.expires_us);
     let contact = invitation.contact.unwrap_or_default();
@@ -114,8 +119,14 @@ pub(super) async fn join(global: &GlobalArgs, client: &Client, args: JoinArgs) -
             return Ok(Exit::Failed);
         }
     }
-    let name = args.this.name.unwrap_or_default();
-    let joined = client.join_link(invitation, &name, &args.this.addresses, args.replace).await?;
+    let request = JoinLinkRequest {
+        invitation: Some(invitation),
+        name: args.this.name.unwrap_or_default(),
+        addresses: args.this.addresses,
+        replace: args.replace,
+        insecure: args.this.insecure,
+    };
+    let joined = client.join_link_with(&request).await?;
     let link = &joined.link;
     warnings(&client.links().await?).iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
     let c = until_compared(global, client, link).await?;

@@ -79,6 +79,8 @@ pub struct NodeFacts {
     pub(crate) checks_users: Option<bool>,
     /// The settings that give a role to callers without a user.
     pub(crate) default_roles: Option<String>,
+    /// The node's settings for the mode that its cluster does not follow.
+    pub(crate) differing_settings: Vec<String>,
 }
 
 /// The role of a node, with the facts that only this role has.
@@ -144,6 +146,8 @@ pub struct PrimaryFacts {
     /// `None` for a mode of a newer release.
     pub(crate) mode: Option<Mode>,
     pub(crate) min_in_sync: Option<u8>,
+    /// The mode that a promotion has lowered.
+    pub(crate) awaited_mode: Option<String>,
     pub(crate) bound: Option<v1::BoundedLoss>,
     pub(crate) is_degraded: bool,
     pub(crate) commit_lsn: u64,
@@ -463,6 +467,7 @@ impl NodeFacts {
             remote: s.remote_data.as_ref().map(remote),
             checks_users: s.checks_users,
             default_roles: text(&s.default_roles),
+            differing_settings: s.differing_settings.clone(),
         }
     }
 
@@ -519,6 +524,7 @@ impl PrimaryFacts {
             id: s.node_id,
             mode: s.mode.parse().ok(),
             min_in_sync: u8::try_from(s.min_in_sync).ok().filter(|n| *n > 0),
+            awaited_mode: text(&s.awaited_mode),
             bound: s.bounded_loss,
             is_degraded: s.degraded,
             commit_lsn: s.commit_lsn,

@@ -90,6 +90,10 @@ kinds! {
     VoteMisplaced = "vote_misplaced", Warning, Some("zone-critical");
     /// Writes have fewer copies than intended.
     Degraded = "degraded", Warning, Some("degraded");
+    /// A promotion has lowered the mode, until enough nodes have joined.
+    ModeLowered = "mode_lowered", Warning, None;
+    /// A node's own settings name another mode, minimum or bound than the cluster has.
+    ModeDiffers = "mode_differs", Warning, None;
     /// A replica is far behind, or holds back writes.
     ReplicaLagging = "replica_lagging", Warning, Some("replica-lagging");
     /// Users cannot log in until an administrator has confirmed them.
@@ -132,6 +136,8 @@ kinds! {
     LinkBehind = "link_behind", Warning, Some("link-behind");
     /// The times of two linked clusters differ.
     LinkClocksDiffer = "link_clocks_differ", Warning, Some("link-clocks-differ");
+    /// A linked cluster protects the keys less than this one, and no operator has allowed that.
+    LinkUnprotected = "link_unprotected", Warning, None;
     /// A node runs a release that is older than the previous one.
     ReleaseTooOld = "release_too_old", Warning, None;
     /// A node could not measure something that the verdict depends on \[I16\].

@@ -54,28 +54,75 @@ pub fn compared_keys(link: &LinkStatus) -> Option<u64> {
     link.comparison.filter(|c| !c.finished).map(|c| c.keys)
 }
 
-/// How a cluster protects its keys: whether it uses TLS, and whether it checks users, if it says so.
-pub type SecuritySettings = (bool, Option<bool>);
+/// What a caller without credentials may do with keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum AnonymousAccess {
+    None,
+    Read,
+    Write,
+}
 
-/// Returns a warning if only one cluster of a link uses TLS, or checks users.
-#[must_use]
-pub fn protection_differs(link: &str, here: SecuritySettings, there: SecuritySettings) -> Option<String> {
-    let both = [("use TLS", here.0, there.0), ("check users", here.1.unwrap_or(here.0), there.1.unwrap_or(there.0))];
-    let (what, is_here, _) = both.into_iter().find(|(_, here, there)| here != there)?;
-    let (open, other) = if is_here { ("that", "this") } else { ("this", "that") };
-    Some(format!(
-        "link {link}: {open} cluster does not {what}, so anyone who can reach it can read and change all keys of {other} one, too"
-    ))
+/// How a cluster protects its keys. Linked clusters have the same keys, so the weaker protection counts for both.
+#[derive(Clone, Copy, Debug)]
+pub struct Protection {
+    uses_tls: bool,
+    checks_users: bool,
+    anonymous: AnonymousAccess,
+}
+
+impl Protection {
+    /// Describes a cluster. One that does not say whether it checks users does so if it uses TLS.
+    #[must_use]
+    pub fn new(uses_tls: bool, checks_users: Option<bool>, anonymous_role: &str) -> Self {
+        let checks_users = checks_users.unwrap_or(uses_tls);
+        let anonymous = match anonymous_role {
+            _ if !checks_users => AnonymousAccess::Write,
+            "admin" | "read-write" => AnonymousAccess::Write,
+            "read-only" => AnonymousAccess::Read,
+            _ => AnonymousAccess::None,
+        };
+        Self { uses_tls, checks_users, anonymous }
+    }
+
+    /// Says how another cluster is protected less than this one. The text follows the name of that cluster.
+    #[must_use]
+    pub fn lacking_in(self, other: Self) -> Option<&'static str> {
+        if self.uses_tls && !other.uses_tls {
+            Some("does not use TLS")
+        } else if other.anonymous <= self.anonymous {
+            None
+        } else if other.checks_users {
+            Some("gives callers without a user more rights (access.anonymous_role)")
+        } else {
+            Some("does not check users")
+        }
+    }
+}
+
+/// Returns the protection of a cluster, and that of the other cluster of one of its links.
+fn protections(all: &ListLinksResponse, link: &LinkStatus) -> [Protection; 2] {
+    [Protection::new(all.uses_tls, all.checks_users, ""), Protection::new(link.uses_tls, link.checks_users, "")]
+}
+
+/// Says how the other cluster of a link exposes the keys of this one.
+pub(crate) fn exposure(all: &ListLinksResponse, link: &LinkStatus) -> Option<String> {
+    let [here, there] = protections(all, link);
+    let why = here.lacking_in(there)?;
+    Some(format!("that cluster {why}, so anyone who can reach it can read and change all keys of this one, too"))
 }
 
 /// Returns what an operator should know about the links, although it may be intended.
 #[must_use]
 pub fn warnings(all: &ListLinksResponse) -> Vec<String> {
-    let here = (all.uses_tls, all.checks_users);
-    all.links
-        .iter()
-        .filter_map(|link| protection_differs(name(link.cluster.as_ref()), here, (link.uses_tls, link.checks_users)))
-        .collect()
+    let warning = |link: &LinkStatus| {
+        let [here, there] = protections(all, link);
+        let exposing = there.lacking_in(here).map(|why| {
+            format!("this cluster {why}, so anyone who can reach it can read and change all keys of that one, too")
+        });
+        let what = exposure(all, link).filter(|_| link.insecure).or(exposing)?;
+        Some(format!("link {}: {what}", name(link.cluster.as_ref())))
+    };
+    all.links.iter().filter_map(warning).collect()
 }
 
 /// Formats an upper bound for a time, so it rounds up.
@@ -130,6 +177,20 @@ mod tests {
 
     fn named(name: &str) -> Option<LinkedCluster> {
         Some(LinkedCluster { name: name.to_owned(), ..LinkedCluster::default() })
+    }
+
+    #[test]
+    fn a_cluster_is_protected_less_if_it_lacks_tls_or_lets_strangers_do_more() {
+        let descending = [(Some(true), ""), (Some(true), "read-only"), (Some(true), "read-write")];
+        for (i, here) in descending.into_iter().enumerate() {
+            let here = Protection::new(true, here.0, here.1);
+            for (j, (checks_users, role)) in descending.into_iter().enumerate() {
+                assert_eq!(here.lacking_in(Protection::new(true, checks_users, role)).is_some(), j > i, "{i} {j}");
+                assert_eq!(here.lacking_in(Protection::new(false, checks_users, role)), Some("does not use TLS"));
+            }
+            assert_eq!(here.lacking_in(Protection::new(true, Some(false), "")).is_some(), i < 2);
+            assert_eq!(here.lacking_in(Protection::new(true, None, "monitor")), None);
+        }
     }
 
     fn link(rpo: Option<(u64, u64)>) -> LinkStatus {

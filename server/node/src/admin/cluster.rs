@@ -9,6 +9,7 @@ use mainstay_replication::driver::{Driver, RequestError};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 use mainstay_status::max_lag::max_lag_of;
 
+use super::minimum::ModeKeeper;
 use crate::config::check_max_lag;
 use crate::events::{EventDetails, EventLog, HandOverCause, Kind};
 use crate::service::{Code, Failure, RetryClass};
@@ -18,6 +19,7 @@ use crate::service::{Code, Failure, RetryClass};
 pub struct ClusterAdmin {
     pub(super) driver: Arc<Driver>,
     pub(super) events: EventLog,
+    pub(super) mode: Arc<ModeKeeper>,
 }
 
 /// The result of a forced promotion.
@@ -31,7 +33,7 @@ pub struct PromotionResult {
     pub notes: Vec<String>,
 }
 
-fn failure(why: RequestError) -> Failure {
+pub(super) fn failure(why: RequestError) -> Failure {
     let (code, class) = match why {
         RequestError::Refused(_) => (Code::Refused, RetryClass::NotExecuted),
         RequestError::Unknown(_) => (Code::Indeterminate, RetryClass::Indeterminate),
@@ -47,7 +49,7 @@ impl ClusterAdmin {
     pub async fn force(&self, force: ForcedPromotion, used: Lsn) -> Result<PromotionResult, Failure> {
         let before = self.driver.store().map(|s| s.identity().timeline);
         let ForcedPromotion { accept_loss, decides, .. } = force;
-        let done = self.driver.force(force, used).await;
+        let (done, note) = self.noting_mode(self.driver.force(force, used)).await;
         let lossy = self.driver.store().map(|s| s.identity().timeline) != before;
         if lossy || accept_loss && matches!(done, Err(RequestError::Unknown(_))) {
             let text = "an operator has made this node the primary by force; acknowledged writes may be missing";
@@ -58,7 +60,7 @@ impl ClusterAdmin {
             let why = "another election came between, so no new timeline has begun; promote this node again";
             return Err(Failure::new(Code::Refused, RetryClass::NotExecuted, why));
         }
-        Ok(PromotionResult { epoch: self.driver.role().borrow().epoch, lossy, notes: Vec::new() })
+        Ok(PromotionResult { epoch: self.driver.role().borrow().epoch, lossy, notes: Vec::from_iter(note) })
     }
 
     /// Hands over to node `to`, or to the most suitable node if `to` is 0. Returns the new primary when it has committed.
@@ -80,7 +82,8 @@ impl ClusterAdmin {
         let mode = mode.parse().map_err(|e: mainstay_replication::rule::UnknownMode| Failure::bad(e.to_string()))?;
         let min_in_sync =
             u8::try_from(min_in_sync).map_err(|_| Failure::bad("the minimum number of in-sync nodes is too high"))?;
-        self.driver.change(ConfigurationChange::Mode { mode, min_in_sync: min_in_sync.max(1) }).await.map_err(failure)
+        let change = ConfigurationChange::Mode { mode, min_in_sync: min_in_sync.max(1) };
+        self.choose_mode(change).await
     }
 
     /// Sets the zones in which the primary should run. Returns when the cluster has stored them.
@@ -102,10 +105,8 @@ impl ClusterAdmin {
         let max_lag = mode.max_lag.as_ref().and_then(max_lag_of);
         let max_lag = max_lag.ok_or_else(|| Failure::bad("max_lag must be either a time or a size"))?;
         let max_lag = check_max_lag(max_lag).map_err(Failure::bad)?;
-        self.driver
-            .change(ConfigurationChange::Bounded { max_lag, accepts_loss: mode.automatic })
-            .await
-            .map_err(failure)
+        let change = ConfigurationChange::Bounded { max_lag, accepts_loss: mode.automatic };
+        self.choose_mode(change).await
     }
 
     /// Makes a learner or a spare a voter.

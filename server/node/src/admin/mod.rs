@@ -6,6 +6,7 @@ mod activity;
 mod cluster;
 mod losses;
 mod lost;
+mod minimum;
 mod recoveries;
 mod repair;
 mod report;
@@ -87,6 +88,7 @@ pub struct Node {
     pub tls: Option<Arc<Tls>>,
     /// Whether the node checks users.
     pub checks_users: bool,
+    safety_settings: report::SafetySettings,
     /// The settings that give callers without a user a role.
     default_roles: Arc<str>,
     /// The token of `access.admin_token_file`.
@@ -130,12 +132,13 @@ impl Node {
             recoveries: RecoveryRecords::default(),
             has_caught_up: Arc::default(),
             link_rpo: config.link_rpo,
-            cluster: ClusterAdmin { driver: Arc::clone(&driver), events: host.events.clone() },
+            cluster: ClusterAdmin { driver: Arc::clone(&driver), events: host.events.clone(), mode: Arc::default() },
             host: Arc::new(host.clone()),
             configuration: Arc::new(config.values()),
             addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
             tls,
             checks_users: config.checks_users(),
+            safety_settings: report::SafetySettings::of(config),
             default_roles: config.default_roles().into(),
             admin_token,
             driver,
@@ -153,6 +156,10 @@ impl Node {
         let mut status = report::report(self).await;
         status.checks_users = Some(self.checks_users);
         status.default_roles = self.default_roles.to_string();
+        status.awaited_mode = self.cluster.awaited_mode().unwrap_or_default();
+        if let Some(configuration) = &self.driver.cluster().configuration {
+            status.differing_settings = self.safety_settings.differences(&configuration.rule);
+        }
         if let Some(store) =
             self.driver.store().cloned().filter(|_| status.role() == Role::Primary && self.checks_users)
         {
@@ -161,7 +168,7 @@ impl Node {
             status.users = Some(v1::UsersStatus { suspended });
         }
         if status.role() == Role::Primary && self.links.has_had_links() {
-            let links = tokio::time::timeout(LINKS_TIMEOUT, self.links.list_links()).await;
+            let links = tokio::time::timeout(LINKS_TIMEOUT, self.list_links()).await;
             status.links = links.ok().and_then(Result::ok);
             status.link_rpo_ms = u64::try_from(self.link_rpo.as_millis()).unwrap_or(u64::MAX);
         }
@@ -177,6 +184,15 @@ impl Node {
         bounded_loss::add_to_status(&self.driver, &mut status);
         self.losses.add_to_status(&mut status);
         status
+    }
+
+    /// Returns the links of the cluster, and how this node protects its keys.
+    ///
+    /// # Errors
+    /// This node is not the primary.
+    pub async fn list_links(&self) -> Result<v1::ListLinksResponse, Failure> {
+        let all = self.links.list_links().await?;
+        Ok(v1::ListLinksResponse { uses_tls: self.tls.is_some(), checks_users: Some(self.checks_users), ..all })
     }
 
     /// Returns all metrics of this node in the text format of Prometheus.
@@ -267,7 +283,9 @@ impl Node {
                     let _ = spawn_blocking(move || Recovery::remove_from(&*store.env().fs, store.dir())).await;
                 }
                 notes.extend(warnings.into_iter().filter(|_| may_be_lossy).inspect(|text| tracing::warn!("{text}")));
-                Ok(PromotionResult { notes, ..forced? })
+                let forced = forced?;
+                notes.extend(forced.notes);
+                Ok(PromotionResult { notes, ..forced })
             }
         }
     }
@@ -309,6 +327,11 @@ impl Node {
             text,
             EventDetails { loss_ms: rpo_ms, took_ms: rto_ms, is_only_listed, ..EventDetails::default() },
         );
+    }
+
+    /// Brings back the mode that a promotion has lowered, until the future is dropped.
+    pub async fn keep_mode(&self) {
+        self.whenever_primary(|store, epoch| self.cluster.keep_mode(store, epoch)).await;
     }
 
     /// Does `work` once in each epoch that this node leads, from the commit of its first record until at most its end.

@@ -25,6 +25,8 @@ use crate::service::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryC
 const FORMAT: u32 = 2;
 /// How long an invitation is valid.
 const INVITATION_US: u64 = 3600 * 1_000_000;
+/// The value of an invitation that accepts a less protected cluster.
+const INSECURE: &[u8] = b"insecure";
 const LINKS_MAX: usize = 15;
 const NAME_BYTES_MAX: usize = 32;
 const ADDRESSES_MAX: usize = 32;
@@ -156,13 +158,15 @@ fn add_link(batch: &mut Batch, state: &mut LinkState, link: &Link) -> Result<(),
     Ok(())
 }
 
-fn check_invitation(view: &View, now: CommitTs, secret: &str) -> Result<(), Failure> {
-    let is_valid = |_, envelope: &[u8]| Value::decode(envelope).is_ok_and(|value| !value.expired_at(now));
-    if view.get_with(Keyspace::SYSTEM, &invitation_key(secret), is_valid)? != Some(true) {
+/// Fails unless an invitation is valid. Returns whether it accepts a less protected cluster.
+fn check_invitation(view: &View, now: CommitTs, secret: &str) -> Result<bool, Failure> {
+    let read = |_, envelope: &[u8]| {
+        Value::decode(envelope).ok().filter(|value| !value.expired_at(now)).map(|value| value.data == INSECURE)
+    };
+    view.get_with(Keyspace::SYSTEM, &invitation_key(secret), read)?.flatten().ok_or_else(|| {
         let text = "the invitation was used or has expired; create a new one with `mainstay link invite`";
-        return Err(Failure::new(Code::Unauthenticated, RetryClass::NeverRetry, text));
-    }
-    Ok(())
+        Failure::new(Code::Unauthenticated, RetryClass::NeverRetry, text)
+    })
 }
 
 fn check_empty(view: &View, now: CommitTs, limit: usize) -> Result<(), Failure> {
@@ -252,7 +256,7 @@ impl LinkManager {
             addresses,
             ca: ca.into(),
             fixed_addresses,
-            checks_users: None,
+            ..LinkContact::default()
         })
     }
 
@@ -260,7 +264,7 @@ impl LinkManager {
     ///
     /// # Errors
     /// The cluster is joining, or the errors of a write.
-    pub async fn invite(&self, name: &str, secret: &str) -> Result<CommitTs, Failure> {
+    pub async fn invite(&self, name: &str, secret: &str, is_insecure: bool) -> Result<CommitTs, Failure> {
         let store = self.driver.require_store()?;
         let expiry = CommitTs(self.service.now().0.saturating_add(INVITATION_US));
         self.change_links(|_, batch, known| {
@@ -276,7 +280,7 @@ impl LinkManager {
             batch.put_with(
                 Keyspace::SYSTEM,
                 &invitation_key(secret),
-                &Value { expiry: Some(expiry), ..Value::plain(b"") },
+                &Value { expiry: Some(expiry), ..Value::plain(if is_insecure { INSECURE } else { b"" }) },
             )?;
             Ok(LinkState { cluster: Some(cluster), ..state })
         })
@@ -284,11 +288,16 @@ impl LinkManager {
         Ok(expiry)
     }
 
-    /// Redeems an invitation, and stores the link to the joining cluster. The caller adds the token to the response.
+    /// Redeems an invitation, and stores the link to the joining cluster. The caller adds the token to the response. `exposure` says
+    /// why that cluster would expose the keys of this one.
     ///
     /// # Errors
     /// The invitation or the request is invalid, or the errors of a write.
-    pub async fn accept_link(&self, request: &AcceptRequest) -> Result<AcceptResponse, Failure> {
+    pub async fn accept_link(
+        &self,
+        request: &AcceptRequest,
+        exposure: Option<&str>,
+    ) -> Result<AcceptResponse, Failure> {
         let check = |view: &View, known: &StoredLinks| {
             check_invitation(view, self.service.now(), &request.secret)?;
             let state = known.state.clone().filter(|state| !state.joining).ok_or_else(still_joining)?;
@@ -297,8 +306,16 @@ impl LinkManager {
         };
         let (view, _, known) = self.current_links().await?;
         let before = check(&view, &known)?;
+        let insecure = check_invitation(&view, self.service.now(), &request.secret)?;
+        if let Some(why) = exposure.filter(|_| !insecure) {
+            let text = format!(
+                "the joining cluster {why}, so it would expose the keys of the inviting one. Protect both in the same way, or allow \
+                 that with `mainstay link invite --insecure`"
+            );
+            return Err(Failure::bad(text));
+        }
         if !request.dry_run {
-            let contact = request.contact.clone().unwrap_or_default();
+            let contact = LinkContact { insecure, ..request.contact.clone().unwrap_or_default() };
             let link = Link { id: request.link_id, contact, token: request.token.clone(), ..Link::default() };
             self.change_links(|newest, batch, known| {
                 let mut state = check(newest.view(), &known).map_err(Abort::Refused)?;

@@ -78,6 +78,7 @@ fn status(store: &Store, link: &Link, live: LinkProgress, confirmed: Lsn) -> Lin
         comparison: live.comparison,
         uses_tls: !link.contact.ca.is_empty(),
         checks_users: link.contact.checks_users,
+        insecure: link.contact.insecure,
         is_partly_applied: !link.position.applied_until.is_empty(),
     }
 }

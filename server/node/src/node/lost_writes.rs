@@ -11,11 +11,12 @@ use tokio_util::sync::CancellationToken;
 use crate::admin::Node;
 use crate::events::Kind;
 
-/// Records and reports losses and recoveries until `end` is canceled.
+/// Records and reports losses and recoveries, and brings back the mode after them, until `end` is canceled.
 pub(super) async fn report(node: Node, driver: Arc<Driver>, end: CancellationToken) {
     tokio::select! {
         () = node.losses.follow(&node.host, &driver) => {}
         () = node.record_recoveries() => {}
+        () = node.keep_mode() => {}
         () = report_tails(&node, &driver) => {}
         () = end.cancelled() => {}
     }

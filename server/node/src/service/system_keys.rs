@@ -1,17 +1,21 @@
 //! The kinds of keys in the system keyspace. `server/node/FORMATS.md` describes their contents.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mainstay_backup::author;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_replication::driver::Driver;
 use mainstay_tasks::blocking;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::Failure;
+use super::{Code, Failure, RetryClass, RoleChecks};
+
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What a key in the system keyspace belongs to. The number is the first byte of the key, and the compiler rejects a
 /// number that is used twice. So a scan for one kind never finds another one.
@@ -64,6 +68,8 @@ pub enum SystemKey {
     Recoveries = mainstay_backup::evidence::recovery::KEY[0],
     /// The history of the recovery objectives that release 0.5.0 had not uploaded.
     Objectives = b'y',
+    /// The mode that an operator has chosen, which a promotion may have lowered.
+    IntendedMode = b'z',
 }
 
 /// Returns a value that the cluster has stored for itself. `None` if there is none, or if it cannot be decoded.
@@ -91,6 +97,23 @@ pub(crate) async fn write_json(
         Ok(store.append(epoch, &batch, &[])?.lsn)
     })
     .await
+}
+
+/// Stores a setting like [`write_json`], and waits until it is committed.
+pub(crate) async fn commit_json(
+    driver: &Driver,
+    store: &Arc<Store>,
+    epoch: Epoch,
+    key: &'static [u8],
+    value: &(impl Serialize + Sync),
+) -> Result<(), Failure> {
+    let lsn = write_json(store, epoch, key, value).await?;
+    tokio::select! {
+        biased;
+        () = driver.until_role_ends(epoch) => {}
+        Ok(Ok(_)) = tokio::time::timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => return Ok(()),
+    }
+    Err(Failure::new(Code::Indeterminate, RetryClass::Indeterminate, "the settings may not be stored; try again"))
 }
 
 /// Deletes a system key, without admission or waiting for the commit. Only the primary of `epoch` succeeds.

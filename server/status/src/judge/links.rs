@@ -5,7 +5,7 @@ use mainstay_proto::v1::ListLinksResponse;
 
 use crate::facts::LinkFacts;
 use crate::format::size;
-use crate::links::{at_most, name};
+use crate::links::{at_most, exposure, name};
 use crate::{Finding, Kind};
 
 /// Difference between the times of two clusters that needs attention.
@@ -37,6 +37,10 @@ pub fn judge_links(all: &ListLinksResponse) -> Vec<Finding> {
         // The cluster may have been restored or rolled back to a disk snapshot, so its data can be of any age [I16].
         if link.behind_ms.is_none() && !is_down && !all.joining {
             found(Kind::LinkBehind, "this cluster has not caught up yet, so reads can return old values");
+        }
+        if let Some(what) = exposure(all, link).filter(|_| !link.insecure) {
+            let advice = "Protect both in the same way, remove the link, or create it again with `mainstay link invite --insecure`";
+            found(Kind::LinkUnprotected, &format!("{what}. {advice}"));
         }
         if link.is_partly_applied && !all.joining {
             found(Kind::LinkBehind, "until the comparison has ended, reads of several keys can be refused");

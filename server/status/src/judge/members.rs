@@ -3,7 +3,7 @@
 use mainstay_replication::rule::Part;
 use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
-use crate::facts::{MemberFacts, PrimaryFacts, ReplicaFacts};
+use crate::facts::{MemberFacts, NodeFacts, PrimaryFacts, ReplicaFacts};
 use crate::failovers::amount;
 use crate::format::plural::counted;
 use crate::format::size;
@@ -32,6 +32,7 @@ pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {
         let text = "degraded: writes have fewer copies than intended until all nodes have caught up";
         out.push(Finding::new(Kind::Degraded, text));
     }
+    out.extend(lowered_mode(p));
     out.extend(p.replicas.iter().filter_map(|r| Some(replica(p, r)?.on(r.id))));
     let unreached = p.members_that_are(Part::Witness).filter(|m| !m.caught_up);
     out.extend(unreached.map(|m| {
@@ -40,6 +41,31 @@ pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {
     out.extend(p.broken_connections.iter().map(|pair| broken_connection(p, *pair)));
     out.extend(redundancy(p));
     out
+}
+
+fn lowered_mode(p: &PrimaryFacts) -> Option<Finding> {
+    let awaited = p.awaited_mode.as_ref()?;
+    let present = p.mode_text();
+    let text = format!(
+        "a promotion has lowered mode {awaited} to {present}, until enough nodes have joined. To keep the lower one, run \
+         `mainstay cluster mode {present}`"
+    );
+    Some(Finding::new(Kind::ModeLowered, text))
+}
+
+/// Names the settings of a node that its cluster does not follow. A lowered mode has its own finding.
+pub(super) fn differing_settings(node: &NodeFacts, p: &PrimaryFacts) -> Option<Finding> {
+    if node.differing_settings.is_empty() || p.awaited_mode.is_some() {
+        return None;
+    }
+    let text = format!(
+        "node {} was started with {}, but the cluster runs in mode {}. Change the cluster with `mainstay cluster mode MODE`, or restart the \
+         node without that",
+        node.id,
+        node.differing_settings.join(" and "),
+        p.mode_text()
+    );
+    Some(Finding::new(Kind::ModeDiffers, text).on(node.id))
 }
 
 fn broken_connection(p: &PrimaryFacts, pair: [u64; 2]) -> Finding {

@@ -160,6 +160,14 @@ fn link(facts: &mut ClusterFacts) -> &mut v1::LinkStatus {
     &mut primary(facts).links.insert(LinkFacts { state, rpo_ms: 60_000 }).state.as_mut().unwrap().links[0]
 }
 
+/// Adds a link that works, from a cluster with TLS to one without.
+fn link_with_tls(facts: &mut ClusterFacts) -> &mut v1::LinkStatus {
+    link(facts);
+    let all = primary(facts).links.as_mut().unwrap().state.as_mut().unwrap();
+    all.uses_tls = true;
+    &mut all.links[0]
+}
+
 pub(crate) type Change = fn(&mut ClusterFacts);
 
 /// The number of nodes, a change, and for each finding its kind and a part of its text.
@@ -220,6 +228,14 @@ const TABLE: &[Row] = &[
     (1, |f| node(f, 1).other_cluster = Some("a rival".into()), &[(Kind::TwoClusters, "a rival")]),
     (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("expired; a rival".into())), &[(Kind::NodeInTrouble, "a rival")]),
     (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("full".into())), &[(Kind::NodeInTrouble, "full"), (Kind::TwoClusters, "a rival")]),
+
+    // The cluster is as safe as its operator believes.
+    (1, |f| primary(f).awaited_mode = Some("sync --min-in-sync 2".into()), &[(Kind::ModeLowered, "lowered mode sync --min-in-sync 2")]),
+    (2, |f| node(f, 2).differing_settings = vec!["replication.min_in_sync=2".into()], &[(Kind::ModeDiffers, "node 2 was started with replication.min_in_sync=2")]),
+    (1, |f| _ = link_with_tls(f), &[(Kind::LinkUnprotected, "link us: that cluster does not use TLS")]),
+    (1, |f| link_with_tls(f).insecure = true, &[]),
+    (1, |f| link_with_tls(f).uses_tls = true, &[]),
+    (1, |f| link(f).uses_tls = true, &[]),
 
     // Applications can work.
     (1, |f| node(f, 1).hook_waits = true, &[(Kind::HookWaits, "cluster promote --accept-loss")]),

@@ -110,7 +110,7 @@ async fn a_cluster_with_keys_joins_and_imports_them_again() {
 }
 
 #[tokio::test]
-async fn both_sides_are_warned_if_only_one_uses_tls() {
+async fn a_cluster_without_tls_joins_one_with_tls_only_if_the_invitation_allows_it() {
     let dirs = [Scratch::new(), Scratch::new()];
     let (mut eu, us) = (Cluster::with_tls(&dirs[0], 1), started(&dirs[1]));
     eu.start();
@@ -119,8 +119,15 @@ async fn both_sides_are_warned_if_only_one_uses_tls() {
         mainstay(&at(&eu.nodes[0], &command)).stdout
     };
     let file = dirs[0].join("invitation");
-    std::fs::write(&file, at_eu("link invite --name eu")).unwrap();
-    let joined = mainstay(&at(&us, &format!("link join {} --name us", file.display())));
+    let join = |invite: &str, flags: &str| {
+        std::fs::write(&file, at_eu(invite)).unwrap();
+        mainstay(&at(&us, &format!("link join {} --name us{flags}", file.display())))
+    };
+    // Only the protected cluster can consent.
+    let refused = join("link invite --name eu", " --insecure");
+    check_refusal(&refused, "a join", 1, &["does not use TLS", "link invite --insecure"]);
+    assert!(String::from_utf8_lossy(&at_eu("link list")).contains("no links"));
+    let joined = join("link invite --name eu --insecure", "");
     let warning = "warning: link eu: this cluster does not use TLS";
     assert!(joined.status.success() && String::from_utf8_lossy(&joined.stderr).contains(warning), "{joined:?}");
     assert!(String::from_utf8_lossy(&at_eu("link list")).contains("warning: link us: that cluster does not use TLS"));

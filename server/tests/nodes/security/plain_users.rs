@@ -136,9 +136,13 @@ async fn callers_without_a_user_get_the_role_of_the_settings() {
         }
         cluster.client().create_user("reader", "read-only", &[], false).await.unwrap();
         let admin = scratch.join("certs/admin.crt");
-        let deleted = cluster.node(1).run(&["user", "delete", "reader", "--tls-cert", admin.to_str().unwrap()]);
-        let warns = String::from_utf8_lossy(&deleted.stderr).contains("has gained rights");
-        assert_eq!((deleted.status.code(), warns), (Some(0), settings[0].contains("certificate_role")), "{deleted:?}");
+        let delete = ["user", "delete", "reader", "--tls-cert", admin.to_str().unwrap(), "--force"];
+        let gains_rights = settings[0].contains("certificate_role");
+        if gains_rights {
+            check_refusal(&cluster.node(1).run(&delete[..5]), "a delete", 1, &["would gain rights", "--force"]);
+        }
+        let deleted = cluster.node(1).run(&delete[..5 + usize::from(gains_rights)]);
+        assert!(deleted.status.success(), "{deleted:?}");
     }
     assert!(only_ca().connect().unwrap().get("k").await.unwrap().is_some());
     assert_eq!(only_ca().token("wrong").connect().unwrap().get("k").await.unwrap_err().code(), "UNAUTHENTICATED");
@@ -157,26 +161,44 @@ fn settings_that_would_protect_nothing_or_lock_everybody_out_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_to_a_cluster_without_users_is_reported_on_both_sides() {
+async fn a_link_to_a_cluster_without_users_needs_the_consent_of_the_protected_one() {
     let (scratch, other) = (Scratch::new(), Scratch::new());
     let (guarded, mut open) = (with_users(&scratch, 1), Cluster::new(&other, 1, "quorum", &[]));
     open.start();
     let token = scratch.join("admin.token").display().to_string();
-    let as_admin =
-        |args: &[&str]| guarded.nodes[0].run(&[args, &["--token-file", &token, "--token-without-tls"]].concat());
-    let invitation = other.join("invitation");
-    std::fs::write(&invitation, as_admin(&["link", "invite", "--name", "eu"]).stdout).unwrap();
-    let joined = open.nodes[0].run(&["link", "join", invitation.to_str().unwrap(), "--name", "us"]);
-    for (out, who) in [(joined, "this"), (as_admin(&["link", "list"]), "that")] {
-        let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
-        assert!(said.contains(&format!("{who} cluster does not check users")), "{said}");
+    let login = ["--token-file", &token, "--token-without-tls"];
+    let as_admin = |args: &[&str]| guarded.nodes[0].run(&[args, &login].concat());
+    let invitation = other.join("invitation").display().to_string();
+    std::fs::write(&invitation, open.nodes[0].run(&["link", "invite", "--name", "us", "--insecure"]).stdout).unwrap();
+    let join = ["link", "join", &invitation, "--name", "eu"];
+    check_refusal(&as_admin(&join), "joining an open cluster", 1, &["does not check users", "link join --insecure"]);
+
+    assert!(as_admin(&[&join[..], &["--insecure"]].concat()).status.success());
+    let says = |out: &std::process::Output, text: &str| String::from_utf8_lossy(&out.stdout).contains(text);
+    until(
+        "an accepted link",
+        async || as_admin(&["link", "list"]),
+        |out| out.status.success() && says(out, "warning: link us: that"),
+    )
+    .await;
+    assert!(says(&open.nodes[0].run(&["link", "list"]), "this cluster does not check users"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_warns_if_a_linked_cluster_stops_checking_users() {
+    let dirs = [Scratch::new(), Scratch::new()];
+    let [eu, mut us] = dirs.each_ref().map(|dir| with_users(dir, 1));
+    let invitation = client(&eu, ADMIN).invite_link("eu", &[]).await.unwrap();
+    client(&us, ADMIN).join_link(invitation, "us", &[], false).await.unwrap();
+    let token = dirs[0].join("admin.token").display().to_string();
+    let status = ["status", "--endpoints", &eu.endpoint_list(), "--token-file", &token, "--token-without-tls"];
+    let findings = async || crate::support::json(&status, &[0, 3])["findings"].to_string();
+    for (setting, warns) in [("--set=access.users=false", true), ("--set=access.users=true", false)] {
+        us.node(1).kill();
+        us.node(1).args.push(setting.to_owned());
+        us.node(1).start();
+        until(setting, findings, |findings| findings.contains("link_unprotected") == warns).await;
     }
-    open.node(1).kill();
-    open.node(1).args.extend(["--set=access.users=true".to_owned(), format!("--set=access.admin_token_file={token}")]);
-    open.node(1).start();
-    let list = async || as_admin(&["link", "list"]);
-    let warns = |out: &[u8]| String::from_utf8_lossy(out).contains("does not check users");
-    until("no warning", list, |out| out.status.success() && !warns(&out.stdout) && !warns(&out.stderr)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

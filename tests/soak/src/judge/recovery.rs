@@ -31,6 +31,8 @@ enum Step {
     Remove(u32),
     /// Stands for running each printed command that begins with the words of the advice.
     AsPrinted,
+    /// Stands for running the commands in each line that has the words of the advice.
+    AsInLine,
     Run(Cow<'static, str>),
     Restart,
     Wait(Duration),
@@ -61,6 +63,8 @@ const ADVICE: &[(&str, Step)] = &[
     ("give all nodes the newest key", Step::Restart),
     ("with the new key file", Step::Restart),
     ("with the right key", Step::Restart),
+    ("To keep the lower one", Step::AsInLine),
+    ("restart the node without that", Step::Restart),
     ("cluster add-voter", Step::AddVoter),
     ("a minute later", Step::Wait(PATIENCE)),
     ("another URL", Step::NewBuckets),
@@ -105,6 +109,10 @@ fn advised(text: &str) -> Vec<Step> {
             .filter(|command| command.starts_with(words) && !printed::has_placeholder(command))
             .map(|command| Step::Run(command.to_owned().into()))
             .collect(),
+        Step::AsInLine => {
+            let commands = text.lines().filter(|line| line.contains(words)).flat_map(printed::commands);
+            commands.map(|command| Step::Run(command.to_owned().into())).collect()
+        }
         _ => Vec::from_iter(text.contains(words).then(|| step.clone())),
     };
     ADVICE.iter().flat_map(steps).collect()
@@ -232,7 +240,7 @@ async fn take(world: &mut World, at: usize, step: Step) -> anyhow::Result<String
         Step::StartEmpty(id) => cluster.node(id)?.wipe().await,
         Step::Rejoin(id) => start_with(cluster, id, "--rejoin").await?,
         Step::ReplaceData(id, timeline) => start_with(cluster, id, &format!("--replace-data {timeline}")).await?,
-        Step::AsPrinted => {}
+        Step::AsPrinted | Step::AsInLine => {}
         Step::Run(words) => {
             world.ledger.entries().time_may_jump |= words.contains("correct-time");
             let output = cluster.shell().run_printed(&words).await?;

@@ -3,9 +3,12 @@
 //! It never asks other nodes, so `status` also works when they are down. It never waits long for the disk.
 
 pub(super) mod bounded_loss;
+mod own_settings;
 mod repository;
 mod survival;
 mod zones;
+
+pub(super) use own_settings::SafetySettings;
 
 use std::sync::Arc;
 use std::time::Duration;

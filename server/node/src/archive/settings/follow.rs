@@ -14,12 +14,11 @@ use super::{BackupSettings, StoredSettings, shown, successor};
 use crate::archive::ownership::{Ownership, origin_of};
 use crate::config::{COPY, REPOSITORY};
 use crate::events::{EventLog, Kind};
-use crate::service::system_keys::{read_json, write_json};
+use crate::service::system_keys::{commit_json, read_json};
 use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 
 /// Time between two polls of the stored settings.
 const INTERVAL: Duration = Duration::from_secs(1);
-const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A change that this node has tried to store. Only the data tells whether it took effect, because a write that has failed may still
 /// be committed, for example by the next primary.
@@ -47,17 +46,6 @@ impl Change {
         }
         None
     }
-}
-
-/// Stores the settings, and waits until they are committed.
-async fn write(driver: &Driver, store: &Arc<Store>, epoch: Epoch, stored: &StoredSettings) -> Result<(), Failure> {
-    let lsn = write_json(store, epoch, KEY, stored).await?;
-    tokio::select! {
-        biased;
-        () = driver.until_role_ends(epoch) => {}
-        Ok(Ok(_)) = tokio::time::timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => return Ok(()),
-    }
-    Err(Failure::new(Code::Indeterminate, RetryClass::Indeterminate, "the settings may not be stored; try again"))
 }
 
 /// Applies the cluster's stored settings to this node, and stores this node's settings while it is the primary.
@@ -200,7 +188,7 @@ impl SettingsTask<'_> {
         });
         if Some(&new) != kept {
             // After a failure, the next poll of the stored settings shows whether they must be written again.
-            let _ = write(self.driver, store, epoch, &new).await;
+            let _ = commit_json(self.driver, store, epoch, KEY, &new).await;
         }
         old.filter(|old| old.values != new.values).map(|old| Change { old, new })
     }
@@ -217,10 +205,11 @@ impl SettingsTask<'_> {
             return Err(Failure::new(Code::Refused, RetryClass::NotExecuted, text));
         }
         let _one = self.settings.storing.lock().await;
-        write(
+        commit_json(
             driver,
             store,
             epoch,
+            KEY,
             &StoredSettings(SettingsRecord { timeline: store.identity().timeline.0, ..SettingsRecord::default() }),
         )
         .await?;

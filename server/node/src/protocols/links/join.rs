@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_proto::v1::{
     AcceptRequest, AcceptResponse, Invitation, InviteRequest, JoinLinkRequest, JoinLinkResponse, LinkContact,
 };
-use mainstay_status::links::protection_differs;
+use mainstay_status::links::Protection;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::dial::{add_primary, dial, failure, more_telling, no_answer};
@@ -62,6 +62,7 @@ impl LinksApi {
         }
         Ok(LinkContact {
             checks_users: Some(self.node.checks_users),
+            anonymous_role: self.anonymous_role().to_owned(),
             ..self.node.links.link_contact(name, addresses, ca).await?
         })
     }
@@ -95,31 +96,32 @@ impl LinksApi {
     pub(super) async fn create_invitation(&self, request: InviteRequest) -> Result<Invitation, Failure> {
         let contact = self.contact(&request.name, request.addresses).await?;
         let secret = secret()?;
-        let expiry = self.node.links.invite(&request.name, &secret).await?;
+        let expiry = self.node.links.invite(&request.name, &secret, request.insecure).await?;
         Ok(Invitation { contact: Some(contact), secret, expires_us: expiry.0 })
     }
 
-    fn warn_of_open_cluster(&self, link: &str, other: Option<&LinkContact>) {
-        let here = (self.node.tls.is_some(), Some(self.node.checks_users));
-        if let Some(text) =
-            other.and_then(|other| protection_differs(link, here, (!other.ca.is_empty(), other.checks_users)))
-        {
-            tracing::warn!("{text}");
-        }
+    fn anonymous_role(&self) -> &str {
+        self.node.configuration.get("access.anonymous_role").map_or("", String::as_str)
+    }
+
+    /// Says how another cluster protects its keys less than this one.
+    fn exposure(&self, other: &LinkContact) -> Option<&'static str> {
+        let here = Protection::new(self.node.tls.is_some(), Some(self.node.checks_users), self.anonymous_role());
+        here.lacking_in(Protection::new(!other.ca.is_empty(), other.checks_users, &other.anonymous_role))
     }
 
     /// Redeems an invitation. Runs in the inviting cluster.
     pub(super) async fn redeem(&self, request: AcceptRequest) -> Result<AcceptResponse, Failure> {
         let links = &self.node.links;
-        let mut answer = links.accept_link(&AcceptRequest { dry_run: true, ..request.clone() }).await?;
+        let exposure = request.contact.as_ref().and_then(|other| self.exposure(other));
+        let mut answer = links.accept_link(&AcceptRequest { dry_run: true, ..request.clone() }, exposure).await?;
         let name = request.contact.as_ref().and_then(|c| c.cluster.as_ref()).map_or("", |c| &c.name);
         self.has_user(name).await?;
         if !request.dry_run {
             // Only the call that has used up the invitation gets a token.
-            answer = links.accept_link(&request).await?;
+            answer = links.accept_link(&request, exposure).await?;
             answer.token = self.create_user(name).await?;
             tracing::info!(link = name, "a cluster has joined with an invitation");
-            self.warn_of_open_cluster(name, request.contact.as_ref());
         }
         Ok(answer)
     }
@@ -130,7 +132,13 @@ impl LinksApi {
         let Invitation { contact, secret, .. } = request.invitation.unwrap_or_default();
         let mut own = self.contact(&request.name, request.addresses).await?;
         let inviter = links.check_inviter(&own, contact.as_ref()).await?;
-        let contact = contact.unwrap_or_default();
+        let contact = LinkContact { insecure: request.insecure, ..contact.unwrap_or_default() };
+        if let Some(why) = self.exposure(&contact).filter(|_| !request.insecure) {
+            return Err(Failure::bad(format!(
+                "the inviting cluster {why}, so it would expose the keys of this one. Protect both in the same way, or allow that with \
+                 `mainstay link join --insecure`"
+            )));
+        }
         self.has_user(&inviter.name).await?;
         let question = AcceptRequest { secret, contact: Some(own.clone()), dry_run: true, ..AcceptRequest::default() };
         let (address, group) = ask(&contact, &question).await?;
@@ -147,7 +155,6 @@ impl LinksApi {
             let text = format!("the link may exist in only one cluster; join again with a new invitation ({failure})");
             Failure::new(Code::Indeterminate, RetryClass::Indeterminate, text)
         })?;
-        self.warn_of_open_cluster(&inviter.name, Some(&contact));
         Ok(JoinLinkResponse { link: inviter.name, kept_data: plan.keeps_data })
     }
 }

@@ -63,8 +63,7 @@ impl v1::links_server::Links for LinksApi {
     }
 
     async fn list_links(&self, _: Request<v1::ListLinksRequest>) -> Answer<v1::ListLinksResponse> {
-        let (uses_tls, checks_users) = (self.node.tls.is_some(), Some(self.node.checks_users));
-        answer(self.node.links.list_links().await.map(|all| v1::ListLinksResponse { uses_tls, checks_users, ..all }))
+        answer(self.node.list_links().await)
     }
 
     async fn remove_link(&self, request: Request<v1::RemoveLinkRequest>) -> Answer<v1::RemoveLinkResponse> {

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use mainstay_engine::Lsn;
 use mainstay_engine::limits::TIMELINE_LSN_JUMP;
+use mainstay_status::Kind;
 use mainstay_tasks::sim;
 use tokio::time::sleep;
 
 use crate::service::Ack::Committed;
 use crate::sim::bucket::{COPY, FIRST};
-use crate::sim::commands::{LATEST, RestoreArgs};
-use crate::sim::world::{EAST, World};
+use crate::sim::commands::{LATEST, RestoreArgs, has};
+use crate::sim::world::{EAST, WEST, World, peer_addr};
 use crate::sim::{ms, play, play_seeds, secs};
 
 /// Destroys the primary and a replica just after a write, and promotes the third node.
@@ -194,4 +195,76 @@ fn a_promotion_warns_if_it_cannot_read_which_lsns_are_used() {
             assert_eq!(notes.iter().any(|note| note.contains("may repeat its LSNs")), is_down, "{notes:?}");
         });
     }
+}
+
+/// Creates a cluster whose mode may survive no failure. Later starts lack these settings.
+async fn create_in(w: &Arc<World>, settings: &[&str]) {
+    w.configure(settings);
+    w.form(&EAST);
+    w.archived(&EAST).await;
+    sleep(secs(5)).await;
+    w.set(&[EAST, WEST].concat(), &["replication.mode=", "replication.min_in_sync=1"]);
+}
+
+/// Creates a cluster in a mode, and promotes one of its nodes without the others. Returns that node.
+async fn promote_alone_in(w: &Arc<World>, settings: &[&str]) -> u64 {
+    create_in(w, settings).await;
+    let mut nodes = EAST;
+    nodes.sort_by_key(|n| Some(*n) != w.primary(&EAST));
+    w.lose_disks(&nodes[..2]);
+    let promoted = w.promote(&nodes[2..], &nodes[..2], w.begin_outage()).await;
+    assert!(promoted.notes.concat().contains("until others have joined"), "{promoted:?}");
+    w.put(&nodes[2..], Committed).await;
+    nodes[2]
+}
+
+/// Lets a node join, and returns the copies that a write needs some time after that.
+async fn copies_after_joining(w: &Arc<World>, survivor: u64, newcomer: u64) -> (String, u8) {
+    w.set(&[newcomer], &[&format!("node.join={}", peer_addr(survivor))]);
+    w.start(&[newcomer]);
+    sleep(secs(30)).await;
+    let rule = w.live(survivor).unwrap().driver.cluster().configuration.clone().unwrap().rule;
+    (rule.mode.to_string(), rule.min_in_sync)
+}
+
+#[test]
+fn the_copies_that_a_promotion_gives_up_return_with_the_nodes() {
+    for (settings, steps) in [
+        (["replication.mode=sync", "replication.min_in_sync=2"], [("sync", 2), ("sync", 2)]),
+        (["replication.mode=sync", "replication.min_in_sync=3"], [("sync", 2), ("sync", 3)]),
+        (["replication.mode=semi-sync:2", "replication.min_in_sync=1"], [("semi-sync:1", 1), ("semi-sync:2", 1)]),
+    ] {
+        play(async |w| {
+            let survivor = promote_alone_in(w, &settings).await;
+            w.cut_power(&[survivor]);
+            w.start(&[survivor]);
+            w.until_warned(&[survivor], &["a promotion has lowered"]).await;
+            for (newcomer, (mode, minimum)) in WEST.into_iter().zip(steps) {
+                assert_eq!(copies_after_joining(w, survivor, newcomer).await, (mode.to_owned(), minimum));
+            }
+            assert!(!has(&w.status(&[survivor]).await, Kind::ModeLowered));
+        });
+    }
+}
+
+#[test]
+fn a_mode_that_the_operator_sets_after_a_promotion_stays() {
+    play(async |w| {
+        let survivor = promote_alone_in(w, &["replication.mode=sync", "replication.min_in_sync=2"]).await;
+        w.set_mode(&[survivor], "sync").await;
+        w.cut_power(&[survivor]);
+        w.start(&[survivor]);
+        assert_eq!(copies_after_joining(w, survivor, 4).await, ("sync".to_owned(), 1));
+        assert!(!has(&w.status(&[survivor]).await, Kind::ModeLowered));
+    });
+}
+
+#[test]
+fn restored_data_does_not_wait_for_the_mode_of_the_old_cluster() {
+    play(async |w| {
+        create_in(w, &["replication.mode=semi-sync:2"]).await;
+        w.cut_power(&EAST);
+        w.replace(&[4], LATEST, true).await;
+        assert!(!has(&w.status(&[4]).await, Kind::ModeLowered));
+    });
 }

@@ -82,6 +82,9 @@ fn a_strict_cluster_reports_an_outage_until_the_operator_lowers_the_minimum() {
             w.put(&ALL, Committed).await;
             assert_eq!((lost_writes(w), w.status(&ALL).await.verdict), (0, Verdict::Warning));
             w.start(lost);
+            w.until_warned(&ALL, &["was started with replication.min_in_sync=3"]).await;
+            sleep(secs(30)).await;
+            set_minimum(w, 3).await;
             until_protected(w).await;
         });
     }
