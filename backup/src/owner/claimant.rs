@@ -444,7 +444,9 @@ impl Claimant {
         let Some(lineage) = writer.lineage.as_ref().filter(|_| self.machine.heeds_silence()) else { return Ok(None) };
         let parent = Some(&lineage.parent)
             .filter(|parent| observed.timelines.contains(parent) && observed.order.last() != Some(parent));
-        let (mut last, mut is_closed, mut has_closed_since) = (fenced, false, false);
+        let mut last = fenced;
+        let mut is_closed = false;
+        let mut has_closed_since = false;
         for &timeline in [observed.order.last(), parent].iter().flatten().copied() {
             let sign = last_sign(access, writer.id.cluster, timeline, &observed.owners, &self.documents).await?;
             let Some((written_us, epoch)) = sign else { continue };

@@ -79,13 +79,19 @@ impl Region {
     }
 
     async fn invite(&self) -> v1::Invitation {
-        let request = v1::InviteRequest { name: self.name.into(), addresses: self.addresses() };
+        let request = v1::InviteRequest { name: self.name.into(), addresses: self.addresses(), insecure: false };
         self.call(async |mut links| links.invite(request.clone()).await).await.unwrap()
     }
 
     async fn join(&self, invitation: &v1::Invitation, replace: bool) -> Result<v1::JoinLinkResponse, String> {
         let invitation = Some(invitation.clone());
-        let request = v1::JoinLinkRequest { invitation, name: self.name.into(), addresses: self.addresses(), replace };
+        let request = v1::JoinLinkRequest {
+            invitation,
+            name: self.name.into(),
+            addresses: self.addresses(),
+            replace,
+            insecure: false,
+        };
         self.call(async |mut links| links.join(request.clone()).await).await
     }
 
