@@ -78,9 +78,7 @@ impl LostWriteJudge {
         lost: &LostWrite,
         operations: Vec<Operation>,
     ) -> Result<Outcome, Error> {
-        let (cluster, _) = self.start().await?;
-        // The LSNs of another cluster say nothing about this one, so everything here counts as a change.
-        let kept_lsn = if *cluster == lost.cluster { lost.kept_lsn } else { 0 };
+        let kept_lsn = self.kept_lsn(lost).await?;
         let states: Vec<_> = stream::iter(0..operations.len())
             .map(|at| self.read(&operations[at], kept_lsn))
             .buffered(PARALLEL_READS)
@@ -109,6 +107,29 @@ impl LostWriteJudge {
                 _ => Err(error),
             },
         }
+    }
+
+    /// Returns the operations without those whose key a client is known to have deleted since.
+    pub(super) async fn without_deleted(
+        &self,
+        lost: &LostWrite,
+        operations: Vec<Operation>,
+    ) -> Result<Vec<Operation>, Error> {
+        let kept_lsn = self.kept_lsn(lost).await?;
+        let mut left = Vec::new();
+        for operation in operations {
+            if self.why_missing(&operation.key, kept_lsn).await? != Some(CHANGED) {
+                left.push(operation);
+            }
+        }
+        Ok(left)
+    }
+
+    /// Returns the last record before the changes that a lost write must not replace.
+    async fn kept_lsn(&self, lost: &LostWrite) -> Result<u64, Error> {
+        let (cluster, _) = self.start().await?;
+        // The LSNs of another cluster say nothing about this one, so everything here counts as a change.
+        Ok(if *cluster == lost.cluster { lost.kept_lsn } else { 0 })
     }
 
     async fn start(&self) -> Result<&(String, u64), Error> {

@@ -155,7 +155,7 @@ impl Sender {
         let result = match lost {
             // All records had expired.
             _ if operations.is_empty() => Ok(Written::default()),
-            _ if self.if_absent => self.send_if_absent(operations, &mut tally).await,
+            _ if self.if_absent => self.send_if_absent(lost.as_deref(), operations, &mut tally).await,
             Some(lost) => self.send_lost(&lost, operations, first_line, &mut tally).await,
             None => self.send_all(operations, &mut tally).await,
         };
@@ -170,7 +170,16 @@ impl Sender {
         Ok(written)
     }
 
-    async fn send_if_absent(&self, operations: Vec<Operation>, tally: &mut Tally) -> Result<Written, Error> {
+    async fn send_if_absent(
+        &self,
+        lost: Option<&LostWrite>,
+        operations: Vec<Operation>,
+        tally: &mut Tally,
+    ) -> Result<Written, Error> {
+        let operations = match lost {
+            Some(lost) => self.lost.without_deleted(lost, operations).await?,
+            None => operations,
+        };
         let (written, puts, lease_ended) = absent::write(&self.bulk, &self.queue, operations).await?;
         tally.left_out = tally.records.saturating_sub(puts as u64);
         tally.lease_ended = lease_ended as u64;

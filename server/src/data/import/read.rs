@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use foldhash::HashMap;
 use foldhash::quality::RandomState;
+use mainstay_engine::limits::BATCH_BYTES_MAX;
 use mainstay_status::format::time;
 use tokio::sync::mpsc;
 
@@ -156,6 +157,9 @@ impl BatchReader {
             }
             batch.lost = lost;
             batch.add(line, operation);
+            if batch.lost.is_some() && batch.bytes > BATCH_BYTES_MAX as u64 {
+                return Err(invalid("these lines have the same field \"lost\", but no write is that large".to_owned()));
+            }
         }
         if batch.records > 0 || batch.expired > 0 {
             send(batch);

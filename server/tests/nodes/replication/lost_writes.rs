@@ -105,6 +105,10 @@ async fn acknowledged_writes_that_a_forced_failover_lost_can_be_imported_again()
             assert_eq!(client.get(key).await.unwrap().unwrap().value, value, "{key}");
         }
     }
+    succeed(&["import", exported.to_str().unwrap(), "--if-absent", "--endpoints", &nodes]);
+    for (key, exists) in [("with kept", true), ("session", false), ("lock", false)] {
+        assert_eq!(client.get(key).await.unwrap().is_some(), exists, "{key}");
+    }
     // The old data directory is deleted, because the file has all lost writes.
     let data = std::fs::read_dir(&divided.cluster.node(divided.primary).data).unwrap();
     let names: Vec<_> = data.map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
