@@ -8,7 +8,7 @@ use std::sync::LazyLock;
 
 use axum::extract::{Request, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use axum::http::{Extensions, HeaderValue, Method};
+use axum::http::{Extensions, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use mainstay_proto::v1::ErrorDetail;
@@ -119,6 +119,12 @@ pub async fn check(State(gate): State<AccessGate>, mut request: Request, next: N
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
     if is_grpc && request.uri().path().starts_with("/mainstay.v1.") && !is_call(request.uri().path()) {
         return Status::unimplemented("this release does not know the call").into_http();
+    }
+    // A rolling restart must end at the first node that serves nobody.
+    if request.uri().path() == "/readyz"
+        && let Err(closed) = gate.check_open()
+    {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{closed}\n")).into_response();
     }
     let changes = !matches!(*request.method(), Method::GET | Method::HEAD);
     let route = route(request.uri().path());

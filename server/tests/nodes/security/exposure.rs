@@ -27,6 +27,7 @@ async fn data_with_users_is_served_to_everybody_only_on_request() {
     clone.start();
     let (code, text) = get(&clone, "/v1/kv/card");
     assert!(code != 200 && text.contains(OPEN), "{code} {text}");
+    assert_eq!(get(&clone, "/readyz").0, 503);
     for command in [&["get", "card"][..], &["export"], &["put", "card", "0"], &["link", "invite"]] {
         check_refusal(&clone.run(command), command[0], 1, &["its data has users", OPEN]);
     }
@@ -66,7 +67,8 @@ async fn a_replica_that_checks_nobody_closes_when_the_first_user_arrives() {
 async fn a_user_with_a_prefix_sees_no_other_caller() {
     let scratch = Scratch::new();
     let cluster = with_users(&scratch, 1);
-    let (node, admin) = (&cluster.nodes[0], client(&cluster, ADMIN));
+    let node = &cluster.nodes[0];
+    let admin = client(&cluster, ADMIN);
     let mut tokens = Vec::new();
     for name in ["tenant-a", "tenant-b"] {
         admin.create_user(name, "read-write", &[name.into()], false).await.unwrap();
