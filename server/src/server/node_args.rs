@@ -103,7 +103,7 @@ impl NodeArgs {
                 layers.set(key, file.display().to_string(), ValueOrigin::Flag(flag.to_owned()))?;
             }
         }
-        if let Some(file) = std::env::var_os(KEY_FILE_VARIABLE).filter(|file| !file.is_empty()) {
+        if let Some(file) = std::env::var_os(KEY_FILE_VARIABLE) {
             layers.fall_back_on_key_file(&file.to_string_lossy());
         }
         Ok(layers)

@@ -187,6 +187,7 @@ mod tests {
             ("[backup]\nschedule = 'daily'", "backup.schedule", "every 6h"),
             ("[node]\nreplace_data = 'true'", "node.replace_data", "16 hexadecimal digits"),
             ("[backup]\nkeep = '30 days ago'", "backup.keep", "30 daily"),
+            ("[archive]\nrepository = 'file:///r'\nkey_file = ''", "archive.key_file", "unencrypted"),
             ("[backup]\nkeep = '6m'", "backup.keep", "6 months"),
             ("[copy]\nkeep = '7 daily, 6m'", "copy.keep", "6 months"),
             ("[backup]\nschedule = 'every 1,500m'", "backup.schedule", "two readings"),

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use super::sources::KEY_FILE;
 use super::{Config, ConfigError, ConfigLayers, KEYS, check_bound};
 
 /// Rejects a key that is set without the key that it depends on, whatever its value is.
@@ -15,6 +16,11 @@ pub(super) fn check_dependencies(layers: &ConfigLayers) -> Result<(), ConfigErro
         if let Some(key) = keys.iter().find(|key| layers.is_set(key) && !layers.is_set(needed)) {
             return Err(layers.invalid(key, what));
         }
+    }
+    // An unset shell variable is empty, and the mistake cannot be undone once the data is uploaded.
+    if layers.is_set("archive.repository") && layers.get(KEY_FILE).is_some() && !layers.is_set(KEY_FILE) {
+        return Err(layers
+            .invalid(KEY_FILE, "name the file with the key, or remove this setting to upload the data unencrypted"));
     }
     Ok(())
 }

@@ -20,7 +20,7 @@ pub struct SourcedValue {
 
 /// The variable from which all commands take the key of a repository. A node that ignored it would upload its data unencrypted.
 pub const KEY_FILE_VARIABLE: &str = "MAINSTAY_KEY_FILE";
-const KEY_FILE: &str = "archive.key_file";
+pub(super) const KEY_FILE: &str = "archive.key_file";
 
 /// Maximum size of a configuration file in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -159,6 +159,7 @@ impl ConfigLayers {
 
     /// Uses the key that [`KEY_FILE_VARIABLE`] names, unless a layer has named another one. Call this after the last layer.
     pub fn fall_back_on_key_file(&mut self, file: &str) {
+        // An empty variable is kept, too, so that the rules can refuse it.
         if !self.is_set(KEY_FILE) {
             let origin = ValueOrigin::Environment(KEY_FILE_VARIABLE.to_owned());
             self.values.insert(KEY_FILE, SourcedValue { text: file.to_owned(), origin });

@@ -208,14 +208,14 @@ mod tests {
             r#"{"key":"a","value":"1"}"#,
             r#"{"key":"a","delete":true}"#,
             r#"{"key":"b","end":"c","delete":true}"#,
-            r#"{"key":"","end":"","delete":true}"#,
+            r#"{"key":"a","end":"z","delete":true}"#,
             r#"{"key":"","value":"2"}"#,
         ];
         let all = batches(lines.join("\n").into(), false, 100);
         let operations: Vec<_> = all.into_iter().map(|b| b.unwrap().operations).collect();
         let of = |key: &str, kind| vec![Operation { key: key.into(), kind }];
         let range = |key, end: &str| of(key, OperationKind::DeleteRange(end.into()));
-        assert_eq!(operations, [of("a", OperationKind::Delete), range("b", "c"), range("", ""), vec![put("", "2")]]);
+        assert_eq!(operations, [of("a", OperationKind::Delete), range("b", "c"), range("a", "z"), vec![put("", "2")]]);
     }
 
     #[test]

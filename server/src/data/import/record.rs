@@ -154,10 +154,11 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<ParsedLine, String> {
 pub(super) fn check(mut record: Record<'_>, now_us: u64) -> Result<ParsedLine, String> {
     let lost = record.lost.take();
     let operation = operation(record, now_us)?;
-    let deletes_all = |op: &Operation| op.key.is_empty() && op.kind == OperationKind::DeleteRange(Vec::new());
+    let is_open =
+        |op: &Operation| matches!(&op.kind, OperationKind::DeleteRange(end) if op.key.is_empty() || end.is_empty());
     // A script with unset variables writes such a line. The conditions of a lost write protect the newer keys.
-    if lost.is_none() && operation.as_ref().is_some_and(deletes_all) {
-        return Err("\"key\" and \"end\" are both empty; to delete all keys, use `mainstay delete --all`".to_owned());
+    if lost.is_none() && operation.as_ref().is_some_and(is_open) {
+        return Err("\"key\" or \"end\" is empty; to delete up to an end of the keyspace, use `mainstay delete --range START END --all`".to_owned());
     }
     Ok(ParsedLine { operation, lost })
 }

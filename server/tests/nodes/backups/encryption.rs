@@ -120,6 +120,8 @@ async fn a_node_uploads_nothing_unencrypted_while_a_variable_names_a_key() {
     let mut node = TestNode::new(&scratch, 1, &["--repository", &scratch.bucket()]);
     node.env = vec![("MAINSTAY_ARCHIVE_KEY_FILE".to_owned(), key.clone())];
     check_refusal(&node.command().output().unwrap(), "single underscores", 2, &["MAINSTAY__ARCHIVE__KEY_FILE"]);
+    node.env = vec![("MAINSTAY_KEY_FILE".to_owned(), String::new())];
+    check_refusal(&node.command().output().unwrap(), "an empty variable", 2, &["MAINSTAY_KEY_FILE"]);
     node.env = vec![("MAINSTAY_KEY_FILE".to_owned(), key)];
     node.start();
     node.archived(SECRET).await;

@@ -334,6 +334,7 @@ fn a_number_with_two_readings_is_refused() {
     let batch = r#"{"operations":[{"op":"put","key":"k","value":"v","ttl":"1,800s"}]}"#;
     for (method, path, body, advice) in [
         ("GET", "/v1/events?since=%2B15m", "", "write -15m"),
+        ("GET", "/v1/events?since=+15m", "", "write -15m"),
         ("PUT", "/v1/kv/k?ttl=1,800s", "v", "write 1800s"),
         ("POST", "/v1/batch", batch, "write 1800s"),
     ] {

@@ -223,7 +223,7 @@ fn an_empty_selector_changes_no_key_without_all() {
     let put = |key| json(&["put", key, "1", "--endpoints", &node.client], &[0])["lsn"].to_string();
     let [first, _, last] = ["a", "b", "c"].map(put);
     let file = scratch.join("all.jsonl").display().to_string();
-    std::fs::write(&file, r#"{"key":"","end":"","delete":true}"#).unwrap();
+    std::fs::write(&file, r#"{"key":"a","end":"","delete":true}"#).unwrap();
     check_refusal(&node.run(&["import", &file]), "import", 1, &["--all"]);
     for command in [
         &["delete", "--prefix", ""][..],

@@ -82,7 +82,10 @@ impl QueryParameters {
 
     /// Returns a time such as `2h` ago, in microseconds since the Unix epoch.
     pub(crate) fn moment(&self, name: &str) -> Result<Option<u64>, Failure> {
-        self.get(name, time::parse_since)
+        // In a query, `+` stands for a space, so `+15m` would lose its sign.
+        self.get(name, |text| {
+            time::parse_since(&text.strip_prefix(' ').map_or(text.to_owned(), |rest| format!("+{rest}")))
+        })
     }
 }
 
