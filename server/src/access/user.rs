@@ -57,7 +57,7 @@ Examples:
 Examples:
   mainstay user create billing --role read-write --prefix billing/
   mainstay user create prometheus --role monitor
-  mainstay user create billing --role read-only --replace  # its tokens stay valid
+  mainstay user create billing --role read-only --prefix billing/ --replace  # its tokens stay valid
 
 The user needs a token (`mainstay user token NAME`) or a certificate (`mainstay cert create-client NAME`).")]
 pub struct CreateArgs {
@@ -72,6 +72,9 @@ pub struct CreateArgs {
     /// Change the role and the prefixes of an existing user
     #[arg(long)]
     replace: bool,
+    /// With --replace: let a user who has prefixes use all keys
+    #[arg(long, requires = "replace", conflicts_with = "prefix")]
+    all: bool,
 }
 
 /// Create a token and print it; the older ones stay valid until you revoke them
@@ -201,6 +204,9 @@ pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> anyhow::Re
     let client = connect::client(global)?;
     let done = match command {
         UserCommand::Create(a) => {
+            if a.replace && a.role.has_keys() && a.prefix.is_empty() && !a.all {
+                check_has_no_prefixes(&client.users().await?, &a.name)?;
+            }
             let prefixes: Vec<_> = a.prefix.into_iter().map(String::into_bytes).collect();
             client.create_user(&a.name, a.role.as_str(), &prefixes, a.replace).await?;
             let what = if a.replace { "changed" } else { "created" };
@@ -243,6 +249,19 @@ pub(crate) async fn run(global: &GlobalArgs, command: UserCommand) -> anyhow::Re
         UserCommand::Confirm(a) => return confirm_users(global, &client, a.yes).await,
     };
     report(global, &done)
+}
+
+/// Fails if a change without `--prefix` would give a user all keys.
+fn check_has_no_prefixes(all: &ListUsersResponse, name: &str) -> Result<(), Hint> {
+    let Some(user) = all.users.iter().find(|user| user.name == name && !user.prefixes.is_empty()) else {
+        return Ok(());
+    };
+    let prefixes: Vec<_> = user.prefixes.iter().map(|prefix| escaped(prefix)).collect();
+    Err(Hint {
+        what: format!("the user {name} would get all keys instead of those that start with {}", prefixes.join(" or ")),
+        next: "repeat each prefix with --prefix, or pass --all".to_owned(),
+        exit: Exit::Failed,
+    })
 }
 
 /// Says what a certificate with the name of a user gains when the user is deleted.

@@ -106,3 +106,16 @@ fn a_scrape_under_a_foreign_name_gets_no_callers() {
         assert_eq!(text.contains("caller=\""), names_callers, "{host}: {text}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_of_the_role_gives_a_user_all_keys_only_on_request() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &["--set", OPEN]);
+    node.start();
+    let create = |flags: &str| node.run(&format!("user create shop --role {flags}").split(' ').collect::<Vec<_>>());
+    assert!(create("read-write --prefix shop/").status.success());
+    check_refusal(&create("read-only --replace"), "a wider user", 1, &["shop/", "--all"]);
+    for flags in ["read-only --replace --prefix shop/", "read-only --replace --all", "read-write --replace"] {
+        assert!(create(flags).status.success(), "{flags}");
+    }
+}
