@@ -37,7 +37,7 @@ COMMITTED says what clients were told about these writes:
 
 The import applies a write only if none of its keys has changed since, and lists the others.
 
-Exit code 3 if a node does not answer or a file is damaged: there may be more lost writes.")]
+Exit code 3 if a node does not answer or follows no primary, or if a file is damaged: there may be more lost writes.")]
 pub struct LostWritesArgs {
     /// Only these files, by name or path [default: all]
     #[arg(value_name = "FILE")]
@@ -132,7 +132,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: LostWritesArgs) -> anyhow::Re
 async fn gather(global: &GlobalArgs, client: &Client) -> anyhow::Result<Report> {
     let mut report = Report { lost: Vec::new(), unknown: Vec::new(), recoveries: Vec::new() };
     let mut diagnoses = Vec::new();
-    for (addr, status) in ask(global).await? {
+    let answers = ask(global).await?;
+    report.unknown.extend(not_compared(&answers));
+    for (addr, status) in answers {
         let found = match &status {
             Ok(s) if s.role() == Role::Witness => continue,
             Ok(s) => {
@@ -150,6 +152,28 @@ async fn gather(global: &GlobalArgs, client: &Client) -> anyhow::Result<Report> 
     report.recoveries = recovery::collect(Vec::new(), &diagnoses);
     report.lost.sort_by(|a, b| (a.node, &a.time).cmp(&(b.node, &b.time)));
     Ok(report)
+}
+
+/// Returns the replicas that do not follow the primary. A node finds its lost writes only when it compares its log with that one's.
+fn not_compared(answers: &[(String, Result<StatusResponse, String>)]) -> Vec<UnreachableNode> {
+    let primary = mainstay_status::primary(answers).map(|(_, status)| status);
+    let follows = |node: &StatusResponse| {
+        let cluster = primary.unwrap_or(node);
+        let is_member = cluster.members.iter().any(|member| member.node_id == node.node_id);
+        is_member && node.has_live_primary && node.timeline == cluster.timeline
+    };
+    let unknown = |(addr, status): &(String, Result<StatusResponse, String>)| {
+        let node = status
+            .as_ref()
+            .ok()
+            .filter(|node| matches!(node.role(), Role::Replica | Role::Candidate) && !follows(node))?;
+        let why = format!(
+            "node {} finds them only when it follows the primary; if it was removed, start it with --rejoin",
+            node.node_id
+        );
+        Some(UnreachableNode { addr: addr.clone(), why })
+    };
+    answers.iter().filter_map(unknown).collect()
 }
 
 fn text(r: &Report) -> String {

@@ -139,3 +139,25 @@ async fn a_write_with_an_unknown_outcome_is_listed_as_never_committed() {
     let line: Value = serde_json::from_slice(&export.stdout).unwrap();
     assert_eq!([&line["key"], &line["value"]], ["kept", "unknown"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_destroyed_node_that_returns_may_have_lost_writes_until_it_rejoins() {
+    let scratch = Scratch::new();
+    let mut divided = Divided::start(&scratch, "async").await;
+    let nodes = divided.cluster.endpoint_list();
+    divided.isolate().put("lost", "1").await.unwrap();
+    divided.fail_over();
+    let destroyed = divided.primary.to_string();
+    let promote = ["cluster", "promote", "--accept-loss", "--destroyed", &destroyed, "--yes", "--endpoints", &nodes];
+    let _ = until("a forced failover", || async { mainstay(&promote) }, |out| out.status.success()).await;
+    let old = divided.cluster.node(divided.primary);
+    old.start();
+    until("the advice", async || old.log(), |log| log.contains("--rejoin")).await;
+    for endpoints in [&nodes, &old.client] {
+        let list = json(&["cluster", "lost-writes", "--endpoints", endpoints], &[3]);
+        assert!(list["unknown"].to_string().contains("--rejoin"), "{list}");
+    }
+    old.kill();
+    old.args.push("--rejoin".to_owned());
+    assert_eq!(divided.lost_writes().await["lost"][0]["writes"], 1);
+}
