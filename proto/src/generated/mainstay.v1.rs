@@ -3251,6 +3251,9 @@ pub struct StatusResponse {
     /// The settings of this node that the cluster does not follow, such as "replication.min_in_sync=2".
     #[prost(string, repeated, tag = "45")]
     pub differing_settings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The data was restored, and neither the repository nor an operator has said that it replaces the old cluster.
+    #[prost(bool, tag = "46")]
+    pub may_be_test_restore: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsersStatus {

@@ -156,6 +156,7 @@ impl Node {
         let mut status = report::report(self).await;
         status.checks_users = Some(self.checks_users);
         status.default_roles = self.default_roles.to_string();
+        status.may_be_test_restore = self.archive.ownership.may_be_test(&self.driver);
         status.awaited_mode = self.cluster.awaited_mode().unwrap_or_default();
         if let Some(configuration) = &self.driver.cluster().configuration {
             status.differing_settings = self.safety_settings.differences(&configuration.rule);
@@ -184,6 +185,14 @@ impl Node {
         bounded_loss::add_to_status(&self.driver, &mut status);
         self.losses.add_to_status(&mut status);
         status
+    }
+
+    /// Checks that linked clusters may read from this node.
+    ///
+    /// # Errors
+    /// `NotReady` if the node may be a test restore.
+    pub async fn check_may_serve_links(&self) -> Result<(), Failure> {
+        self.archive.ownership.check_may_serve_links(&self.driver).await
     }
 
     /// Returns the links of the cluster, and how this node protects its keys.

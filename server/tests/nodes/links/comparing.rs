@@ -145,6 +145,7 @@ async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
 
     let mut cluster = restored(&eu.scratch, &eu, &["--to-lsn", &moment.to_string()]);
     cluster.node(1).client.clone_from(&eu.cluster.node(1).client);
+    cluster.node(1).args.push("--take-over".to_owned());
     cluster.start();
     (eu.client, eu.cluster) = (cluster.client(), cluster);
     assert_eq!(eu.client.get("deleted").await.unwrap().unwrap().value, b"old");
@@ -215,4 +216,32 @@ async fn a_restored_clone_beside_its_original_neither_disturbs_the_link_nor_coun
     clone.has(&data(&[("first", "1"), ("last", "1")])).await;
     let list = until("the end of the call", || eu.list(), |list| !list.links[0].is_read).await;
     assert_eq!(list.links[0].rpo_records, Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_test_restore_at_the_addresses_of_its_original_changes_no_linked_cluster() {
+    let (mut eu, us) = (with_repository("eu").await, Region::single("us").await);
+    link(&eu, &us).await;
+    eu.client.put("order", "paid").await.unwrap();
+    eu.client.wait_archived().await.unwrap();
+    let (bucket, scratch) = (eu.scratch.bucket(), Scratch::new());
+    let mut test = restored(&scratch, &eu, &["--to-latest"]);
+    eu.client.put("order", "shipped").await.unwrap();
+    us.has(&data(&[("order", "shipped")])).await;
+    eu.node().stop();
+    test.node(1).client.clone_from(&eu.node().client);
+    // First it is a trial, and then it is undecided.
+    for flags in [&[][..], &["--repository", &bucket]] {
+        test.node(1).args.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        test.start();
+        test.client().write(Write::new().delete("order").put("test", "junk")).await.unwrap();
+        until("the refusal", || us.list(), |list| list.links[0].last_error.contains("may only be a test")).await;
+        test.node(1).kill();
+        until("its end", || us.list(), |list| !list.links[0].last_error.contains("may only be a test")).await;
+    }
+    eu.node().start();
+    settle(&[&eu, &us]).await;
+    for region in [&eu, &us] {
+        assert_eq!(region.data().await.unwrap(), data(&[("order", "shipped")]));
+    }
 }

@@ -44,6 +44,24 @@ async fn no_command_changes_whichever_of_two_clusters_answers_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_command_prefers_a_test_restore_to_its_running_cluster() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut production = TestNode::new(&scratch, 1, &["--repository", &bucket]);
+    production.start();
+    production.archived("k").await;
+    let mut test = TestNode::new(&scratch, 2, &[]);
+    succeed(&["restore", "--repository", &bucket, "--to-latest", "--data", test.data.to_str().unwrap()]);
+    test.start();
+    let both = format!("{},{}", production.client, test.client);
+    // On a busy machine, the second node can answer too late.
+    let run = async || mainstay(&["get", "k", "--endpoints", &both]);
+    let refused =
+        until("the refusal", run, |out| String::from_utf8_lossy(&out.stderr).contains("may only be a test")).await;
+    assert_eq!(refused.status.code(), Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_emptied_node_does_not_create_a_second_cluster() {
     let scratch = Scratch::new();
     // Without a repository, only the messages of the other nodes show that there is a cluster.

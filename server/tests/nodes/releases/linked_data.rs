@@ -161,7 +161,7 @@ async fn a_repository_of_582d390_is_restored_with_its_link_and_its_lease() {
     let _lock = lock_ports().await;
     let (sample, scratch) = (Scratch::new(), Scratch::new());
     let expected = unpack(&sample, RELEASE);
-    let mut eu = TestNode::new(&sample, 1, &[OPEN]);
+    let mut eu = TestNode::new(&sample, 1, &[OPEN, "--take-over"]);
     eu.data = sample.join("restored");
     place(&mut eu, EU_PORTS[0]);
     let bucket = sample.bucket();

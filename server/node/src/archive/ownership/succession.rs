@@ -1,4 +1,4 @@
-//! Applies [`mainstay_backup::owner::succession`] to this node: to its hook, its writes and its base backups.
+//! Applies [`mainstay_backup::owner::succession`] to this node: to its hook, its writes, its links and its base backups.
 //!
 //! A node counts as restored while its data has the backup settings of another cluster. Only the successor stores its own ones. So a
 //! restart decides nothing, and every node that joins the restored one knows as much.
@@ -12,6 +12,7 @@ use mainstay_backup::owner::succession::{
     OperatorDecision, QUIET_TIME, RepositoryState, SuccessionFacts, SuccessionVerdict, WaitReason, judge,
 };
 use mainstay_backup::supervisor::known_repository::remembers_any;
+use mainstay_backup::supervisor::of_store::recoveries;
 use mainstay_engine::TimelineId;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::{Driver, RoleName};
@@ -127,10 +128,35 @@ impl Ownership {
         self.succession(driver).is_none_or(|succession| succession == SuccessionVerdict::Successor)
     }
 
+    /// Whether the data may be a test restore: it is not the successor, and no operator has said that it replaces the old cluster.
+    pub(crate) fn may_be_test(&self, driver: &Driver) -> bool {
+        !self.is_settled(driver) && self.decision(driver) == OperatorDecision::None
+    }
+
+    /// Fails if this node may be a test restore with the ID of its cluster. At that cluster's addresses, linked clusters would take it
+    /// for the real one, and apply its changes.
+    pub(crate) async fn check_may_serve_links(&self, driver: &Driver) -> Result<(), Failure> {
+        if self.status.borrow().origin == DataOrigin::Unknown {
+            return Err(Failure::not_ready("this node does not know yet whether its data was restored"));
+        }
+        let Some(store) = driver.store().filter(|_| self.may_be_test(driver)).cloned() else { return Ok(()) };
+        // Data with a new cluster ID has no such record, and only the links that it has created itself.
+        let continues_cluster = move || {
+            let own = store.identity();
+            recoveries(&store).iter().any(|record| record.cluster == own.cluster && record.timeline == own.timeline)
+        };
+        if !spawn_blocking(continues_cluster).await.unwrap_or(true) {
+            return Ok(());
+        }
+        let text = "this node is restored, and may only be a test, so it sends no changes; if it replaces its cluster, start it with \
+                    --take-over";
+        Err(Failure::not_ready(text))
+    }
+
     /// Whether an operator expects the writes of this cluster in the repository: it is no trial, and is not known to be replaced.
     pub(in crate::archive) fn must_archive(&self, driver: &Driver) -> bool {
         let is_in_service = self.status.borrow().is_in_service();
-        is_in_service != Some(false) && (self.is_settled(driver) || self.decision(driver) != OperatorDecision::None)
+        is_in_service != Some(false) && !self.may_be_test(driver)
     }
 
     /// Tells the service whether its writes can be archived, and which RPO to enforce.

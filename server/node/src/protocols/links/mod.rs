@@ -94,6 +94,7 @@ impl v1::links_server::Links for LinksApi {
 
     async fn follow(&self, request: Request<Streaming<v1::FollowRequest>>) -> Answer<Self::FollowStream> {
         let caller = guard::caller(request.extensions()).map_err(status)?;
+        self.node.check_may_serve_links().await.map_err(status)?;
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), |r| r.ok()?.request);
         let (tx, rx) = mpsc::channel(2);
         let (links, end) = (self.node.links.clone(), self.end.clone());
