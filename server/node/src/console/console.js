@@ -621,7 +621,9 @@ function undoCommand({ bytes, isPrefix }, lsn) {
   // Other characters may not survive a clipboard and a terminal, and shells disagree about a quoted backslash.
   const isPlain = text !== null && /^[\p{L}\p{N}\p{P}\p{S} ]*$/u.test(text) && !text.includes("\\");
   const word = isPlain ? quote(text) : Array.from(bytes, hex).join("");
-  const keys = isPrefix ? `--prefix=${word}` : isPlain && text.startsWith("-") ? `-- ${word}` : word;
+  const prefix = bytes.length ? `--prefix=${word}` : "--all";
+  const key = isPlain && text.startsWith("-") ? `-- ${word}` : word;
+  const keys = isPrefix ? prefix : key;
   return `mainstay undo ${endpoints()} --to ${lsn}${isPlain ? "" : " --hex"} ${keys}`;
 }
 
