@@ -10,7 +10,7 @@ use super::{at, check_link, until_copied};
 use crate::etcd::{self, bytes, channel, prefix};
 use crate::support::load::{Load, Outcome};
 use crate::support::web::get;
-use crate::support::{BINARY, Cluster, Scratch, TestNode, json, succeed, until};
+use crate::support::{BINARY, Cluster, OPEN, Scratch, TestNode, json, succeed, until};
 
 fn previous_release() -> PathBuf {
     let path = std::env::var_os("MAINSTAY_PREVIOUS_BINARY").expect("set MAINSTAY_PREVIOUS_BINARY; see tests/README.md");
@@ -39,7 +39,7 @@ fn operate(cluster: &Cluster, round: &str) {
 
 /// Prepares three nodes of a release.
 fn cluster_of(scratch: &Scratch, released: &Path) -> Cluster {
-    let mut cluster = Cluster::new(scratch, 3, "quorum", &["--repository", &scratch.bucket()]);
+    let mut cluster = Cluster::new(scratch, 3, "quorum", &["--repository", &scratch.bucket(), OPEN]);
     cluster.nodes.iter_mut().for_each(|node| node.binary = released.into());
     cluster
 }
@@ -147,7 +147,7 @@ async fn a_rolling_upgrade_keeps_the_stored_settings_and_the_copy_and_can_be_und
     let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
     let (bucket, copy) = (scratch.bucket(), elsewhere.bucket());
     let settings = ["--repository", &bucket, "--copy-to", &copy, "--set", "recovery.rpo=77s"];
-    let mut cluster = Cluster::new(&scratch, 3, "quorum", &settings);
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[&settings[..], &[OPEN]].concat());
     cluster.nodes.iter_mut().for_each(|node| node.binary.clone_from(&released));
     cluster.start();
     let endpoints = cluster.endpoint_list();

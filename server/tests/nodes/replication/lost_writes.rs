@@ -42,7 +42,11 @@ impl Divided {
         let client = Client::connect(self.cluster.endpoints()).unwrap();
         let is_back = |s: &StatusResponse| s.peers.iter().any(|p| p.node_id == self.primary && p.connected);
         primary_when(&client, "the old primary to follow", is_back).await;
-        json(&["cluster", "lost-writes", "--endpoints", &self.cluster.endpoint_list()], &[0])
+        // The primary sees the connection before the replica says that it follows.
+        let nodes = self.cluster.endpoint_list();
+        let list = async || mainstay(&["cluster", "lost-writes", "-o", "json", "--endpoints", &nodes]);
+        let list = until("a complete list", list, |out| out.status.success()).await;
+        serde_json::from_slice(&list.stdout).unwrap()
     }
 }
 
