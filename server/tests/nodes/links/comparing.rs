@@ -220,11 +220,13 @@ async fn a_restored_clone_beside_its_original_neither_disturbs_the_link_nor_coun
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_test_restore_at_the_addresses_of_its_original_changes_no_linked_cluster() {
-    let (mut eu, us) = (with_repository("eu").await, Region::single("us").await);
+    let mut eu = with_repository("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     eu.client.put("order", "paid").await.unwrap();
     eu.client.wait_archived().await.unwrap();
-    let (bucket, scratch) = (eu.scratch.bucket(), Scratch::new());
+    let bucket = eu.scratch.bucket();
+    let scratch = Scratch::new();
     let mut test = restored(&scratch, &eu, &["--to-latest"]);
     eu.client.put("order", "shipped").await.unwrap();
     us.has(&data(&[("order", "shipped")])).await;
