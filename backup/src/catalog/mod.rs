@@ -12,6 +12,7 @@ pub mod history;
 pub(crate) mod inference;
 pub mod latest;
 pub(crate) mod log_listing;
+pub(crate) mod log_ranges;
 pub(crate) mod log_transfer;
 pub mod owners;
 mod partial;

@@ -7,7 +7,6 @@
 
 mod content;
 mod latest;
-mod log_ranges;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -18,6 +17,7 @@ use serde::Serialize;
 
 use crate::catalog::base::parallel_reads;
 use crate::catalog::end::archived_lsn;
+use crate::catalog::log_ranges::LogRanges;
 use crate::catalog::owners::{OwnerDoc, OwnershipState};
 use crate::catalog::{NAMES_AHEAD, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
@@ -36,7 +36,6 @@ use crate::upkeep::retention::GRACE;
 use crate::window::Missing;
 use content::{BlobToVerify, ProgressCallback, contents};
 pub use latest::verify_latest;
-use log_ranges::LogRanges;
 
 /// The problem of an object that is not damaged, but has an unknown name.
 pub const UNKNOWN_NAME: &str = "has a name that this program does not understand; a newer one may have written it";

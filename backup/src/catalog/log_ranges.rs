@@ -19,7 +19,7 @@ const DOUBTFUL_GAPS: usize = 100;
 
 /// The records that the usable log objects of a timeline have.
 #[derive(Default)]
-pub(super) struct LogRanges {
+pub(crate) struct LogRanges {
     records: RangeInclusiveSet<u64>,
     /// The longest slice that has the first record.
     first: Option<LogSlice>,
@@ -29,7 +29,7 @@ pub(super) struct LogRanges {
 
 impl LogRanges {
     /// Adds objects. `archive` has the epochs.
-    pub(super) fn add(&mut self, archive: &TimelineArchive, listed: &[ListedObject]) {
+    pub(crate) fn add(&mut self, archive: &TimelineArchive, listed: &[ListedObject]) {
         for (name, _) in listed.iter().filter_map(wal_object) {
             let last = self.named.entry(name.epoch).or_default();
             *last = name.last.max(*last);
@@ -41,33 +41,33 @@ impl LogRanges {
     }
 
     /// Whether it has too many gaps for more objects to be added.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.records.len() >= RANGES_MAX
     }
 
     /// Returns the epochs that have objects.
-    pub(super) fn epochs(&self) -> impl Iterator<Item = Epoch> {
+    pub(crate) fn epochs(&self) -> impl Iterator<Item = Epoch> {
         self.named.keys().copied()
     }
 
     /// Returns the last record in any name.
-    pub(super) fn last_named(&self) -> Option<Lsn> {
+    pub(crate) fn last_named(&self) -> Option<Lsn> {
         self.named.values().max().copied()
     }
 
     /// Returns the first slice and the last record.
-    pub(super) fn ends(&self) -> Option<(LogSlice, Lsn)> {
+    pub(crate) fn ends(&self) -> Option<(LogSlice, Lsn)> {
         self.first.zip(self.records.last().map(|range| Lsn(*range.end())))
     }
 
     /// Returns the first and the last record of each gap in `from..=to`.
-    pub(super) fn gaps(&self, from: Lsn, to: Lsn) -> impl DoubleEndedIterator<Item = (Lsn, Lsn)> + use<> {
+    pub(crate) fn gaps(&self, from: Lsn, to: Lsn) -> impl DoubleEndedIterator<Item = (Lsn, Lsn)> + use<> {
         let gaps: Vec<_> = if from <= to { self.records.gaps(&(from.0..=to.0)).collect() } else { Vec::new() };
         gaps.into_iter().map(|gap| (Lsn(*gap.start()), Lsn(*gap.end())))
     }
 
     /// Adds and returns the objects that the listing has missed. A listing is not atomic, so a gap counts only if a second one confirms it.
-    pub(super) async fn list_gaps_again(
+    pub(crate) async fn list_gaps_again(
         &mut self,
         access: &Access,
         archive: &TimelineArchive,
