@@ -390,6 +390,30 @@ pub enum Error {
         /// The cause.
         why: String,
     },
+    /// Losses cannot be accepted, because the latest state cannot be restored.
+    #[error(
+        "no loss was accepted, because the latest state cannot be restored; take a base backup with `mainstay backup create` \
+         first. A restore fails: {0}"
+    )]
+    Unaccepted(Box<Error>),
+    /// The time of the cluster was ahead at the target of a restore, and clients have written between its two readings.
+    #[error(
+        "the time of the cluster was at least {} s ahead of the clock of the repository, so {target} has two readings: LSN \
+         {by_cluster} by the time of the cluster, and LSN {by_store} by the clock of the repository",
+        ahead_us / 1_000_000
+    )]
+    WrongClock {
+        /// The requested target.
+        target: String,
+        /// By how much the time of the cluster was ahead, in microseconds.
+        ahead_us: u64,
+        /// The timeline whose history has both records.
+        timeline: TimelineId,
+        /// The last record whose commit timestamp is not after the target.
+        by_cluster: Lsn,
+        /// The last record that was written before the target, if the clock of the store is right.
+        by_store: Lsn,
+    },
     /// A repository cannot be a copy of another one.
     #[error("{url} cannot be the copy: {what}")]
     NoCopy {

@@ -154,6 +154,40 @@ fn fence_stem(number: u64) -> String {
     format!("owner/{:014x}/{number:016x}", number / FENCES_PER_GROUP)
 }
 
+/// Number of entries in one directory of the inventory. The first one of each directory repeats all that came before.
+pub(crate) const ENTRIES_PER_GROUP: u64 = 256;
+
+/// The name of an object with data, which is too large to be read regularly.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum DataName {
+    /// A log object.
+    Wal(WalName),
+    /// A table file.
+    Table(ContentHash),
+    /// The engine's manifest of a base backup.
+    Manifest(ContentHash),
+}
+
+impl DataName {
+    /// Returns `None` for all other objects.
+    pub(crate) const fn of(name: ObjectName) -> Option<Self> {
+        match name {
+            ObjectName::Wal(name) => Some(Self::Wal(name)),
+            ObjectName::Table(hash) => Some(Self::Table(hash)),
+            ObjectName::Manifest(hash) => Some(Self::Manifest(hash)),
+            _ => None,
+        }
+    }
+
+    pub(crate) const fn object(self) -> ObjectName {
+        match self {
+            Self::Wal(name) => ObjectName::Wal(name),
+            Self::Table(hash) => ObjectName::Table(hash),
+            Self::Manifest(hash) => ObjectName::Manifest(hash),
+        }
+    }
+}
+
 /// The name of any object in a repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ObjectName {
@@ -197,6 +231,10 @@ pub enum ObjectName {
     Recovery(ContentHash),
     /// The history of the objectives that was uploaded at this time, in microseconds since the Unix epoch.
     Objectives(u64),
+    /// The entry of the inventory with this number. Never deleted.
+    Inventory(u64),
+    /// A report of a damaged object, with the time at which the store had received that object, or zero if it was missing.
+    Damage(DataName, u64),
 }
 
 impl fmt::Display for ObjectName {
@@ -222,6 +260,10 @@ impl fmt::Display for ObjectName {
             ObjectName::Probe(id) => write!(f, "probe/{id}"),
             ObjectName::Recovery(h) => write!(f, "recovery/{h}.json"),
             ObjectName::Objectives(us) => write!(f, "objectives/{us:016x}.json"),
+            ObjectName::Inventory(n) => write!(f, "inventory/{:014x}/{n:016x}.json", n / ENTRIES_PER_GROUP),
+            ObjectName::Damage(name, us) => {
+                write!(f, "damage/{}.{us:016x}", name.object().to_string().replace('/', "_"))
+            }
         }
     }
 }
@@ -259,6 +301,11 @@ impl ObjectName {
             ["probe", id] => ObjectName::Probe(Ulid::from_string(id).ok()?),
             ["recovery", hash] => ObjectName::Recovery(ContentHash::parse(hash.strip_suffix(".json")?)?),
             ["objectives", us] => ObjectName::Objectives(hex_u64(us.strip_suffix(".json")?)?),
+            ["inventory", _, n] => ObjectName::Inventory(hex_u64(n.strip_suffix(".json")?)?),
+            ["damage", report] if !report.starts_with("damage") => {
+                let (object, us) = report.rsplit_once('.')?;
+                ObjectName::Damage(DataName::of(Self::parse(&object.replace('_', "/"))?)?, hex_u64(us)?)
+            }
             _ => return None,
         };
         // Reject other spellings, such as lower-case ULIDs and a directory that does not match the hash.
@@ -309,6 +356,10 @@ pub enum ListingScope {
     Recoveries,
     /// The history of the objectives.
     Objectives,
+    /// One directory of the inventory.
+    Inventory(u64),
+    /// The reports of damaged objects.
+    Damage,
 }
 
 impl ListingScope {
@@ -333,6 +384,8 @@ impl ListingScope {
             ListingScope::Probes => "probe".to_owned(),
             ListingScope::Recoveries => "recovery".to_owned(),
             ListingScope::Objectives => "objectives".to_owned(),
+            ListingScope::Inventory(group) => format!("inventory/{group:014x}"),
+            ListingScope::Damage => "damage".to_owned(),
         })
     }
 }
@@ -410,6 +463,8 @@ mod tests {
             hash.clone().prop_map(ObjectName::Table),
             hash.clone().prop_map(ObjectName::Recovery),
             any::<u64>().prop_map(ObjectName::Objectives),
+            any::<u64>().prop_map(ObjectName::Inventory),
+            (hash.clone(), any::<u64>()).prop_map(|(hash, us)| ObjectName::Damage(DataName::Table(hash), us)),
             hash.prop_map(ObjectName::Manifest),
             any::<u128>().prop_map(|u| ObjectName::Base(Ulid(u))),
             "[a-zA-Z0-9][a-zA-Z0-9._-]{0,39}".prop_map(|n| ObjectName::Point(PointName::parse(&n).unwrap())),

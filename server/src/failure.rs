@@ -136,6 +136,12 @@ pub(super) fn backup_step(e: &mainstay_backup::Error) -> Option<String> {
         E::BeforeWindow { .. } | E::NoBase { .. } => {
             "`mainstay backup list` shows the available backups; --to-latest restores the end of the archive"
         }
+        E::WrongClock { timeline, by_cluster, by_store, .. } => {
+            return Some(format!(
+                "if you have the time from a clock that is right, use --to-lsn {by_store} --timeline {timeline}; if you have it from \
+                 the cluster, such as from `mainstay history`, use --to-lsn {by_cluster} --timeline {timeline}"
+            ));
+        }
         E::Ambiguous(_) => "choose a timeline with --timeline; `mainstay backup list` shows the timelines",
         E::NoKey(_) | E::WrongKey { .. } | E::NewerKeys { .. } | E::NotEncrypted(_) | E::KeyFile { .. } => {
             "a command takes the key from --key-file or MAINSTAY_KEY_FILE, and a node from archive.key_file; a copy \

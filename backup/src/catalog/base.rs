@@ -167,8 +167,9 @@ pub(crate) fn table_path(dir: &Path, id: u128) -> PathBuf {
 /// Downloads and verifies the manifest of a base backup.
 pub(crate) async fn fetch_manifest(access: &Access, base: &BaseDoc) -> Result<Bytes> {
     let name = ObjectName::Manifest(base.manifest.blake3);
-    let manifest = access.get(&name, MANIFEST_BYTES_MAX).await?;
+    let manifest = access.reporting(access.get(&name, MANIFEST_BYTES_MAX).await).await?;
     if manifest.len() as u64 != base.manifest.bytes || ContentHash::of(&manifest) != base.manifest.blake3 {
+        access.report_damage(name).await;
         return Err(Error::damaged(name, "its size or hash differs from the base backup's document"));
     }
     Ok(manifest)

@@ -55,6 +55,10 @@ impl LogRanges {
         self.named.values().max().copied()
     }
 
+    pub(crate) const fn records(&self) -> &RangeInclusiveSet<u64> {
+        &self.records
+    }
+
     /// Returns the first slice and the last record.
     pub(crate) fn ends(&self) -> Option<(LogSlice, Lsn)> {
         self.first.zip(self.records.last().map(|range| Lsn(*range.end())))

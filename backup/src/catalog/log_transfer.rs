@@ -45,6 +45,10 @@ pub(crate) async fn upload(access: &Access, name: &WalName, bytes: Bytes) -> Res
 
 /// Downloads and verifies the header of a log object.
 pub(crate) async fn fetch_header(access: &Access, cluster: ClusterId, name: &WalName) -> Result<WalHeader> {
+    access.reporting(read_header(access, cluster, name).await).await
+}
+
+async fn read_header(access: &Access, cluster: ClusterId, name: &WalName) -> Result<WalHeader> {
     let object = ObjectName::Wal(*name);
     let head = access.get_range(&object, 0..HEADER_BYTES as u64).await?;
     let header = WalHeader::decode(&head).map_err(|e| Error::damaged(object, e))?;
@@ -56,7 +60,8 @@ pub(crate) async fn fetch_header(access: &Access, cluster: ClusterId, name: &Wal
 
 /// Downloads and verifies a whole log object.
 pub(crate) async fn fetch_object(access: &Access, name: &WalName) -> Result<WalObject> {
-    decode(*name, download(access, *name, None).await?).await
+    let read = async { decode(*name, download(access, *name, None).await?).await };
+    access.reporting(read.await).await
 }
 
 pub(crate) async fn fetch_positions(access: &Access, slice: &LogSlice) -> Result<Vec<Position>> {
@@ -83,6 +88,7 @@ pub(crate) async fn fetch_end(access: &Access, cluster: ClusterId, slice: &LogSl
 pub(crate) fn fetch_ahead(access: Access, slices: Vec<LogSlice>) -> BoxStream<'static, Result<(LogSlice, WalObject)>> {
     let limits = TransferLimiter::new(&access);
     let is_local = access.is_local();
+    let reporter = access.clone();
     let requests = slices.into_iter().flat_map(move |slice| requests_for(&slice, is_local).map(move |r| (slice, r)));
     let downloads = requests.map(move |(slice, range)| {
         let access = access.clone();
@@ -107,7 +113,11 @@ pub(crate) fn fetch_ahead(access: Access, slices: Vec<LogSlice>) -> BoxStream<'s
         };
         Ok((slice, decode(slice.name, bytes).await?))
     };
-    limits.in_order(downloads).filter_map(join).map(verify).buffered(DECODED_AHEAD).boxed()
+    let report = move |verified| {
+        let access = reporter.clone();
+        async move { access.reporting(verified).await }
+    };
+    limits.in_order(downloads).filter_map(join).map(verify).buffered(DECODED_AHEAD).then(report).boxed()
 }
 
 /// Returns the ranges in which to download an object, or `None` for all of it. A large one comes over several connections.

@@ -10,6 +10,7 @@ pub mod base;
 pub mod end;
 pub mod history;
 pub(crate) mod inference;
+pub mod inventory;
 pub mod latest;
 pub(crate) mod log_listing;
 pub(crate) mod log_ranges;

@@ -23,6 +23,8 @@ use crate::window::utc;
 
 /// For how long writes that a takeover has left behind are reported as a problem.
 const LEFT_BEHIND_FOR: Duration = Duration::from_secs(24 * 3600);
+/// Ends [`OwnerDoc::pruned_with`]. Release 0.8.0 refuses a record with a new field, and overwrites this text when it prunes.
+const IN_INVENTORY: &str = "; in the inventory";
 
 /// `owner/<group>/<number>.json`: a fence. From now on, no upload of an earlier owner counts as archived.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,7 +71,7 @@ pub(crate) struct OwnerDoc {
     /// When the last audit found no damage, and when the last prune succeeded, in microseconds since the Unix epoch, or 0.
     pub(crate) audited_us: u64,
     pub(crate) pruned_us: u64,
-    /// The retention policy of that prune.
+    /// The retention policy of that prune, and then [`IN_INVENTORY`] if the inventory knows of all prunes by owners.
     pub(crate) pruned_with: String,
     /// The newest settings as JSON. As a text, they can gain fields without a new format.
     pub(crate) settings: Option<String>,
@@ -149,6 +151,26 @@ impl AbandonedWrites {
 }
 
 impl OwnerDoc {
+    /// The retention policy of the last prune, or an empty text.
+    pub(crate) fn last_policy(&self) -> &str {
+        self.pruned_with.trim_end_matches(IN_INVENTORY)
+    }
+
+    /// Whether an owner of an older release has pruned, and the inventory has not started again since.
+    pub(crate) fn has_unrecorded_prune(&self) -> bool {
+        !self.pruned_with.is_empty() && !self.pruned_with.ends_with(IN_INVENTORY)
+    }
+
+    pub(crate) fn note_prune(&mut self, policy: &str, now: CommitTs) {
+        let mark = if self.has_unrecorded_prune() { "" } else { IN_INVENTORY };
+        self.pruned_with = format!("{policy}{mark}");
+        self.pruned_us = now.0;
+    }
+
+    pub(crate) fn note_restart_of_inventory(&mut self) {
+        self.pruned_with = format!("{}{IN_INVENTORY}", self.last_policy());
+    }
+
     /// Returns the last timelines in the order of their fences, which ends with its own.
     pub(crate) fn order(&self) -> impl DoubleEndedIterator<Item = TimelineId> {
         self.earlier.iter().map(|earlier| earlier.timeline).chain([self.fence.timeline])
@@ -196,7 +218,7 @@ pub(crate) struct OwnershipState {
 impl OwnershipState {
     pub(crate) async fn read(access: &Access, cluster: ClusterId, documents: &DocumentCache) -> Result<Self> {
         let mut this = Self::default();
-        for group in access.list_owner_groups().await?.into_iter().rev() {
+        for group in access.list_groups("owner").await?.into_iter().rev() {
             let (listed, _) = access.list(ListingScope::Owners(group)).await?;
             let find = |name| listed.iter().find(|l| l.name == name).copied();
             let record = listed.iter().rfind(|l| matches!(l.name, ObjectName::Owner(..)));

@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::ClusterId;
 use ulid::Ulid;
 
-use crate::catalog::split_object_error;
+use crate::catalog::{inventory, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ListingScope, ObjectName, POINT_NAME_MAX, PointName};
 use crate::repository::access::Access;
@@ -132,7 +132,7 @@ impl Repository {
             Some(other) if other.base != id => {
                 Err(Error::Point(format!("there is a restore point {name} already: base backup {}", other.base)))
             }
-            _ => Ok(()),
+            _ => inventory::record_written(self, ObjectName::Point(name)).await,
         }
     }
 
@@ -157,6 +157,7 @@ impl Repository {
         if access.size(&object).await?.is_none() {
             return Err(Error::Point(format!("there is no restore point or pinned base backup {name}")));
         }
+        inventory::record_deleted(self, inventory::deletion_of(&[object])).await?;
         access.delete(&[object]).await
     }
 }

@@ -19,9 +19,11 @@ use mainstay_tasks::blocking;
 use object_store::retry::{self, RetryFailure};
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload};
 
+use super::damage::ReporterState;
 use super::directory::is_listed;
 use super::encryption::{Key, KeyRing, plain_size, stored_range};
 use super::failure::{explain_denial, full_text, kind_of, remedy_of};
+use super::listing::ListedObject;
 use super::patience::ReadRetrier;
 use super::versions::{self, PastBucket};
 use crate::error::{Error, Result, StoreKind, one_line};
@@ -115,6 +117,7 @@ pub struct Access {
     pub(super) past: Option<Arc<PastBucket>>,
     /// Why the newest document with data keys is not used, if `keys` are from an older one.
     pub(super) skipped_keys: Option<Arc<str>>,
+    pub(super) reporter: Arc<ReporterState>,
     rate_limiter: Option<RateLimiter>,
     transfers: Arc<SharedTransferState>,
     /// Encrypts all objects, if the repository is encrypted.
@@ -144,6 +147,7 @@ impl Access {
             directory,
             past: None,
             skipped_keys: None,
+            reporter: Arc::default(),
             rate_limiter: None,
             keys: None,
         }
@@ -405,9 +409,14 @@ impl Access {
     /// # Errors
     /// An error of the store.
     pub async fn size(&self, name: &ObjectName) -> Result<Option<u64>> {
+        Ok(self.look_up(name).await?.map(|found| found.bytes))
+    }
+
+    /// Returns what a listing would say about an object, or `None` if it does not exist.
+    pub(super) async fn look_up(&self, name: &ObjectName) -> Result<Option<ListedObject>> {
         let path = name.path();
         match self.read_small("look up", name, || self.store.head(&path)).await {
-            Ok(meta) => Ok(Some(self.content_size(name, meta.size))),
+            Ok(meta) => Ok(Some(self.listed(*name, &meta))),
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) => Err(e),
         }

@@ -229,8 +229,7 @@ impl Access {
                         unknown.insert(meta.location.as_ref());
                         continue;
                     };
-                    let written_us = u64::try_from(meta.last_modified.timestamp_micros()).unwrap_or(0);
-                    let listed = ListedObject { name, bytes: self.content_size(&name, meta.size), written_us };
+                    let listed = self.listed(name, &meta);
                     match select(&listed) {
                         Some(true) if found.len() < LIST_MAX => found.push(listed),
                         Some(true) => return Ok(None),
@@ -245,6 +244,11 @@ impl Access {
             })
             .await?;
         listed.ok_or_else(|| Error::damaged(&prefix, "it contains too many objects"))
+    }
+
+    pub(super) fn listed(&self, name: ObjectName, meta: &ObjectMeta) -> ListedObject {
+        let written_us = u64::try_from(meta.last_modified.timestamp_micros()).unwrap_or(0);
+        ListedObject { name, bytes: self.content_size(&name, meta.size), written_us }
     }
 
     /// Starts a listing. Some stores include the name after which it starts, such as SeaweedFS in a bucket with versions.
@@ -320,9 +324,9 @@ impl Access {
         Ok((found, unknown))
     }
 
-    /// Returns the numbers of the directories with fences.
-    pub(crate) async fn list_owner_groups(&self) -> Result<BTreeSet<u64>> {
-        let prefix = Path::from("owner");
+    /// Returns the numbers of the directories in `owner` or `inventory`.
+    pub(crate) async fn list_groups(&self, folder: &str) -> Result<BTreeSet<u64>> {
+        let prefix = Path::from(folder);
         let listed = self.read_small("list", &prefix, || self.store().list_with_delimiter(Some(&prefix))).await?;
         Ok(listed.common_prefixes.iter().filter_map(|group| u64::from_str_radix(group.filename()?, 16).ok()).collect())
     }

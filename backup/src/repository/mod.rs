@@ -6,6 +6,7 @@
 pub mod access;
 pub(crate) mod client;
 mod credentials;
+pub(crate) mod damage;
 mod data_format;
 mod directory;
 pub mod documents;
@@ -31,7 +32,6 @@ mod url;
 pub mod versions;
 pub mod wal_object;
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -42,7 +42,6 @@ use futures::future::BoxFuture;
 use mainstay_engine::{ClusterId, Env};
 use mainstay_tasks::blocking;
 use object_store::ObjectStore;
-use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
@@ -107,8 +106,8 @@ struct Inner {
     /// The format of the cluster that writes here, and the newest one that the repository is known to state.
     data_format: OnceLock<Arc<AtomicU32>>,
     stated_format: AtomicU32,
-    /// Tables and manifests that an audit has found damaged. The next base backup that needs one replaces it.
-    damaged: Mutex<BTreeSet<ObjectName>>,
+    /// Whether damaged objects must not be reported.
+    is_read_only: bool,
     /// Is notified regularly while a backup waits for a prune.
     waits_for_prune: tokio::sync::Notify,
 }
@@ -142,7 +141,7 @@ impl Inner {
             data_format: OnceLock::new(),
             // Every program reads the first format.
             stated_format: AtomicU32::new(1),
-            damaged: Mutex::default(),
+            is_read_only: false,
             waits_for_prune: Default::default(),
         }
     }
@@ -251,6 +250,15 @@ impl Repository {
         self
     }
 
+    /// Keeps reads from reporting the damage that they find. Call this before the repository is used.
+    #[must_use]
+    pub fn without_damage_reports(mut self) -> Self {
+        if let Some(inner) = Arc::get_mut(&mut self.inner) {
+            inner.is_read_only = true;
+        }
+        self
+    }
+
     pub(crate) fn uploads(&self) -> &RateLimiter {
         &self.inner.uploads
     }
@@ -258,10 +266,6 @@ impl Repository {
     /// Whether this repository was opened with a key.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.inner.key.is_some()
-    }
-
-    pub(crate) fn damaged(&self) -> &Mutex<BTreeSet<ObjectName>> {
-        &self.inner.damaged
     }
 
     /// Returns the URL with which [`Repository::open`] opens this repository again. It contains no credentials.
@@ -323,6 +327,7 @@ impl Repository {
             let mut access = Access::new(store, Arc::clone(&self.inner.url), self.inner.policy, directory);
             access.env = Arc::new(self.inner.env.clone());
             access.retrier.clone_from(&self.inner.retrier);
+            access.reporter.is_read_only.store(self.inner.is_read_only, Ordering::Relaxed);
             if let Some(past) = &self.inner.past {
                 access = access.with_past(past.clone());
                 Box::pin(self.check_versioning(&access)).await?;

@@ -1,9 +1,10 @@
 //! How documents spell the engine's types: ids as text, and LSNs, epochs and timestamps as numbers.
 
 use mainstay_engine::{Chain, ClusterId, TimelineId};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use ulid::Ulid;
 
-use crate::names::{ContentHash, PointName, hex_bytes};
+use crate::names::{ContentHash, ObjectName, PointName, hex_bytes};
 
 pub(crate) trait TextForm: Sized {
     fn to_text(&self) -> String;
@@ -61,6 +62,27 @@ impl TextForm for Ulid {
     }
     fn from_text(text: &str) -> Option<Self> {
         Self::from_string(text).ok()
+    }
+}
+
+impl TextForm for ObjectName {
+    fn to_text(&self) -> String {
+        self.to_string()
+    }
+    fn from_text(text: &str) -> Option<Self> {
+        Self::parse(text)
+    }
+}
+
+impl Serialize for ObjectName {
+    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        text::serialize(self, s)
+    }
+}
+
+impl<'de> Deserialize<'de> for ObjectName {
+    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
+        text::deserialize(d)
     }
 }
 

@@ -106,25 +106,38 @@ pub(crate) async fn download_table(
 /// Reads a range that a table must have.
 pub(crate) async fn read_range(access: &Access, table: &TableRef, range: Range<u64>) -> Result<Bytes> {
     let name = ObjectName::Table(table.blake3);
-    match access.get_range(&name, range.clone()).await {
+    let read = match access.get_range(&name, range.clone()).await {
         Ok(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
         Ok(_) => Err(Error::damaged(name, format!("it does not have {} bytes", table.bytes))),
         Err(e) if e.is_not_found() => Err(Error::damaged(name, "it is missing from the repository")),
         Err(e) => Err(e),
-    }
+    };
+    access.reporting(read).await
 }
 
 pub(crate) async fn check_size(access: &Access, name: &ObjectName, bytes: u64) -> Result<()> {
-    match access.size(name).await? {
+    let checked = match access.size(name).await? {
         Some(found) if found == bytes => Ok(()),
         Some(found) => Err(Error::damaged(name, format!("it has {found} bytes instead of {bytes}"))),
         None => Err(Error::damaged(name, "it is missing from the repository")),
-    }
+    };
+    access.reporting(checked).await
 }
 
 /// Reads `bytes` of an object, many parts at once, and verifies its hash. Writes it to the file `to`, if there is one.
 /// All calls for one repository share a limit on their memory.
 pub(crate) async fn read_content(
+    access: &Access,
+    name: &ObjectName,
+    blake3: ContentHash,
+    bytes: u64,
+    to: Option<&DownloadFile>,
+    advance: &(impl Fn(u64) + Sync),
+) -> Result<()> {
+    access.reporting(read_and_hash(access, name, blake3, bytes, to, advance).await).await
+}
+
+async fn read_and_hash(
     access: &Access,
     name: &ObjectName,
     blake3: ContentHash,

@@ -149,10 +149,11 @@ impl TableReader {
             }
             Source::Object(access, expected, hash) => {
                 let name = ObjectName::Table(*expected);
-                let part = access.get_range(&name, range).await?;
+                let part = access.reporting(access.get_range(&name, range).await).await?;
                 let (mut before, hashed) = (hash.clone(), part.clone());
                 **hash = spawn_blocking(move || before.update(&hashed).clone()).await?;
                 if is_last && hash.finalize() != expected.0 {
+                    access.report_damage(name).await;
                     return Err(Error::damaged(name, "its content does not match the hash in its name"));
                 }
                 Ok(part)

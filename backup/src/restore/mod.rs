@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use crate::catalog::base::{fetch_manifest, table_path};
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
+use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::{TableId, TableRef};
@@ -79,7 +80,7 @@ pub struct RestoreOptions {
     pub instant: bool,
     /// Create a standby, which continues on the same timeline. It then follows the archive; see [`crate::restore::follow`].
     pub standby: bool,
-    /// Write nothing to the repository, not even a pin. If a prune then deletes an object, the restore fails.
+    /// Write no pin. With [`Repository::without_damage_reports`], nothing is written at all. If a prune then deletes an object, the restore fails.
     pub read_only: bool,
     /// Called with the restored data, before the new timeline begins.
     pub inspect: Arc<dyn Fn(&Builder) + Send + Sync>,
@@ -181,7 +182,14 @@ async fn with_fallback<T>(
             Err(e) if options.stop.is_cancelled() => return Err(e),
             Err(e) => remote::naming_table(e, &plan.base.tables),
         };
-        plan = unless_stopped(options, dir, plan.avoiding(repository, error, &mut unusable)).await?;
+        let replanning = async {
+            // The engine finds damaged blocks, too, in the parts of tables that an instant restore or one of a prefix reads.
+            if let Some(table @ ObjectName::Table(_)) = error.unusable_object().filter(|_| !error.is_frozen()) {
+                repository.access().await?.report_damage(table).await;
+            }
+            plan.avoiding(repository, error, &mut unusable).await
+        };
+        plan = unless_stopped(options, dir, replanning).await?;
     }
 }
 

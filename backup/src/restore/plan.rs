@@ -13,9 +13,11 @@
 //! | `latest` | whether the latest history continues a replayed or a local one |
 //! | `past` | whether a repository as of an earlier time has its whole log |
 //! | `clock` | whether the time of the cluster was right there |
+//! | `check` | whether the objects of a plan are there |
 
 mod before;
 mod change;
+mod check;
 mod clock;
 mod coverage;
 mod estimate;
@@ -46,6 +48,7 @@ use crate::window::utc;
 use planner::{Planner, ResolvedTarget};
 use recent::PlanRequest;
 
+pub use check::LatestRestore;
 pub use coverage::{Gap, RestoreCoverage, coverage, coverage_of, oldest_moment};
 pub use estimate::DownloadEstimate;
 pub(crate) use latest::is_in_latest;
@@ -255,7 +258,7 @@ impl fmt::Display for RestorePlan {
 /// Plans a restore to `target` in the history of `timeline`, by default in that of the newest one.
 ///
 /// # Errors
-/// - The target is not clear: `Ambiguous`, `SeveralTargets`, `UnknownTarget`, `UnknownTimeline`.
+/// - The target is not clear: `Ambiguous`, `SeveralTargets`, `UnknownTarget`, `UnknownTimeline`, `WrongClock`.
 /// - It is not in the repository: `NoBase`, `BeforeWindow`, `AfterArchive`, `NotArchived`, `InJump`.
 /// - The objects do not suffice: `Gap`, `Lost`, `LogCut`, or `Diverged` if the archive has other records before a fork.
 /// - `NoRepository`, `NewerData`, or an error of the store.

@@ -10,7 +10,6 @@ use tokio::sync::Notify;
 use crate::catalog::owners::BaseRef;
 use crate::error::Error;
 use crate::evidence::speed::RestoreSize;
-use crate::names::ObjectName;
 use crate::owner::log_source::RecordSource;
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
@@ -59,6 +58,8 @@ pub struct LossTimes {
 #[derive(Debug, Default)]
 struct Schedule {
     next: Duration,
+    /// When to look for new reports of damage.
+    next_look: Duration,
     failing_since: Option<Duration>,
 }
 
@@ -89,8 +90,6 @@ pub struct AuditScheduler {
     schedule: Mutex<Schedule>,
     /// The newest base backup that is known.
     pub(super) base: Mutex<Option<BaseRef>>,
-    /// Objects that a restore has found to be unusable. Audits read them completely.
-    pub suspects: Mutex<Vec<ObjectName>>,
     /// Notified when damage is repaired.
     pub repaired: Notify,
 }
@@ -112,7 +111,6 @@ impl AuditScheduler {
             status: Mutex::default(),
             schedule: Mutex::default(),
             base: Mutex::default(),
-            suspects: Mutex::default(),
             repaired: Notify::new(),
         }
     }
@@ -129,10 +127,23 @@ impl AuditScheduler {
         self.status.lock().damage.as_ref().is_some_and(|damage| damage.needs_base)
     }
 
-    /// Whether it is time for the next audit.
-    #[must_use]
-    pub fn is_due(&self) -> bool {
-        self.repository.env().clock.monotonic() >= self.schedule.lock().next
+    /// Whether it is time for the next audit, or a reader has reported damage since the last one.
+    pub async fn is_due(&self) -> bool {
+        let now = self.repository.env().clock.monotonic();
+        {
+            let mut schedule = self.schedule.lock();
+            if now >= schedule.next || now < schedule.next_look {
+                return now >= schedule.next;
+            }
+            schedule.next_look = now + scaled(SHORT_AUDIT_INTERVAL);
+        }
+        // The archiver reports a repository that does not answer.
+        self.auditor.lock().await.has_new_reports().await.unwrap_or(false)
+    }
+
+    /// Lets the next call of [`Self::is_due`] look for reports, because a read of this node has failed.
+    pub fn expect_reports(&self) {
+        self.schedule.lock().next_look = Duration::ZERO;
     }
 
     /// Notes when an earlier owner has last found the repository intact.
@@ -142,7 +153,10 @@ impl AuditScheduler {
 
     /// Lets the first audit wait for this time.
     pub(super) fn defer(&self, time: Duration) {
-        self.schedule.lock().next = self.repository.env().clock.monotonic() + time;
+        let now = self.repository.env().clock.monotonic();
+        let mut schedule = self.schedule.lock();
+        schedule.next = now + time;
+        schedule.next_look = now + scaled(SHORT_AUDIT_INTERVAL);
     }
 
     /// Checks that everything up to `archived` can be restored. Does nothing while it is not known where the archive ends.
@@ -152,12 +166,12 @@ impl AuditScheduler {
         }
         let mut auditor = self.auditor.lock().await;
         self.base.lock().iter().for_each(|base| auditor.begin_at(*base));
-        let (suspects, began) = (self.suspects.lock().clone(), self.repository.env().clock.wall());
+        let began = self.repository.env().clock.wall();
         // The audit reports any other error of the keys.
         if let Ok(warning) = self.repository.key_warning(self.cluster).await {
             self.status.lock().old_key = warning;
         }
-        match auditor.run(archived, &suspects).await {
+        match auditor.run(archived).await {
             Ok(audit) => self.report(audit, began),
             // The archiver says that, and another node is the primary.
             Err(Error::RepositoryGone(_) | Error::NewerEpoch { .. }) => {}
@@ -166,6 +180,7 @@ impl AuditScheduler {
         let (AuditStatus { error, damage, .. }, now) = (self.status(), self.repository.env().clock.monotonic());
         let mut schedule = self.schedule.lock();
         schedule.failing_since = error.map(|_| schedule.failing_since.unwrap_or(now));
+        schedule.next_look = now + scaled(SHORT_AUDIT_INTERVAL);
         schedule.next = now
             + match schedule.failing_since {
                 Some(since) => scaled(SHORT_AUDIT_INTERVAL).min(now.saturating_sub(since) / RETRY_PART),

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use super::{ArchiveSource, Duty, Supervisor, SupervisorHost, detach};
 use crate::catalog::base::BaseInfo;
 use crate::catalog::end::newest_bases;
+use crate::catalog::inventory;
 use crate::catalog::owners::BaseRef;
 use crate::restore::plan::{Target, plan};
 use crate::timers::scaled;
@@ -48,7 +49,7 @@ impl<'a> DutyRunner<'a> {
         if owner.upkeep.is_embedded {
             owner.audits.defer(time_left(record.audited_us, AUDIT_INTERVAL, false));
         }
-        let is_same = owner.upkeep.keep.as_ref().is_some_and(|keep| keep.to_string() == record.pruned_with);
+        let is_same = owner.upkeep.keep.as_ref().is_some_and(|keep| keep.to_string() == record.last_policy());
         let next_prune = Instant::now()
             + time_left(if is_same { record.pruned_us } else { 0 }, PRUNE_INTERVAL, owner.upkeep.is_embedded);
         let (no_prunes, pruning) = Default::default();
@@ -69,6 +70,7 @@ impl<'a> DutyRunner<'a> {
             }
             while !stop.is_cancelled() {
                 let failed = self.back_up().await;
+                self.restart_inventory().await;
                 self.prune().await;
                 stop.run_until_cancelled(self.pause_after(failed)).await;
             }
@@ -90,6 +92,7 @@ impl<'a> DutyRunner<'a> {
         if failed.is_none() && self.owner.audits.needs_base() {
             self.back_up().await;
         }
+        self.restart_inventory().await;
         self.prune().await;
         self.owner.save().await;
     }
@@ -186,8 +189,22 @@ impl<'a> DutyRunner<'a> {
         let is_new = std::mem::replace(&mut *self.audited.lock(), newest.clone()) != newest;
         // Perhaps only `repo.json` has disappeared.
         let is_gone = self.owner.status().state == ArchiverState::NoRepository;
-        if is_new || is_gone || self.owner.audits.is_due() && !self.owner.is_new_database() {
+        if is_new || is_gone || !self.owner.is_new_database() && self.owner.audits.is_due().await {
             self.owner.audit().await;
+            self.owner.save().await;
+        }
+    }
+
+    /// Starts the inventory again if an older release has pruned. A failure does not delay a prune, which may have to make room for it.
+    async fn restart_inventory(&self) {
+        if !self.owner.fence.record().has_unrecorded_prune() {
+            return;
+        }
+        let repository = self.owner.source.repository.clone();
+        let restarted = detach(async move { inventory::restart(&repository).await }).await;
+        self.owner.note(Duty::Inventory, restarted.as_ref().err());
+        if restarted.is_ok() {
+            self.owner.fence.record().note_restart_of_inventory();
             self.owner.save().await;
         }
     }
@@ -209,8 +226,7 @@ impl<'a> DutyRunner<'a> {
             let _held = pruning;
             fence.check().await?;
             Ok(prune_until(&repository, Some(own), &keep, false, &stop).await?.inspect(|_| {
-                let mut record = fence.record();
-                (record.pruned_us, record.pruned_with) = (repository.env().clock.wall().0, keep.to_string());
+                fence.record().note_prune(&keep.to_string(), repository.env().clock.wall());
             }))
         });
         let Some(pruned) = pruned.await.transpose() else { return };

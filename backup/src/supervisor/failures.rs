@@ -21,6 +21,8 @@ pub enum Duty {
     MergeCopy,
     /// Uploads the owner's record.
     OwnerRecord,
+    /// Keeps the inventory current.
+    Inventory,
     /// Uploads the history of the objectives.
     History,
 }
@@ -31,6 +33,7 @@ impl Duty {
         match self {
             Self::Prune | Self::PruneCopy => "; the next attempt follows within ten minutes",
             Self::Merge | Self::MergeCopy => "; the next attempt follows within an hour",
+            Self::Inventory => "; the next attempt follows within half an hour",
             Self::Base | Self::OwnerRecord | Self::History => "",
         }
     }
@@ -43,6 +46,7 @@ impl Duty {
             Self::Merge => "merge small log objects",
             Self::MergeCopy => "merge small log objects in the copy",
             Self::OwnerRecord => "update the record of the repository's owner",
+            Self::Inventory => "update the inventory of the repository",
             Self::History => "upload the history of the objectives",
         }
     }

@@ -14,7 +14,7 @@ mod split;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
 use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
@@ -25,6 +25,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::inventory;
 use crate::catalog::owners::BaseRef;
 use crate::catalog::settings::{KEY, REPOSITORY, SettingsRecord};
 use crate::error::{Error, Result};
@@ -49,7 +50,7 @@ pub use log::{ArchiveRetention, StoreLog};
 
 /// Pause after an error that has ended the archiver.
 const RESTART_PAUSE: Duration = Duration::from_secs(10);
-/// Maximum time for the last version of the owner's record.
+/// Maximum time for the last version of the owner's record, and the last entry of the inventory.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How much of its ten seconds a closing database may spend on a prune. It needs the rest to release the pin.
 const LAST_PRUNE_TIME: Duration = Duration::from_secs(7);
@@ -141,6 +142,10 @@ pub struct Supervisor {
     audits: Arc<AuditScheduler>,
     /// The size that the last audit has found, and what the archiver had uploaded before it.
     audited_size: Mutex<Option<(RestoreSize, (u64, u64))>>,
+    /// The last archived record that this supervisor has put into the inventory.
+    recorded: Mutex<Lsn>,
+    /// Whether an older release had pruned when this supervisor began.
+    follows_unrecorded_prune: bool,
     failures: Mutex<DutyFailures>,
     /// Held during a base backup.
     backing_up: tokio::sync::Mutex<()>,
@@ -161,6 +166,7 @@ impl Supervisor {
         audits.inherit(fence.base().map(|base| CommitTs(audited_us.max(base.created_us))));
         let bases =
             watch::Sender::new(BaseBackupState::of(fence.base().cloned(), source.repository.env().clock.wall()));
+        let follows_unrecorded_prune = fence.record().has_unrecorded_prune();
         Self {
             source,
             upkeep,
@@ -170,6 +176,8 @@ impl Supervisor {
             bases,
             audits,
             audited_size: Mutex::default(),
+            recorded: Mutex::default(),
+            follows_unrecorded_prune,
             failures: Mutex::default(),
             backing_up: Default::default(),
         }
@@ -251,7 +259,28 @@ impl Supervisor {
                 *self.audited_size.lock() = size.map(|size| (size, uploaded));
             }
             self.fence.record().audited_us = at.filter(|_| damage.is_none()).unwrap_or_default().0;
+            self.record_log().await;
         }
+    }
+
+    /// Tells the inventory where the archive ends. An entry for each upload would double the requests.
+    async fn record_log(&self) {
+        let (_, objects) = self.status().uploaded;
+        let archived = self.archived.get();
+        if objects == 0 || archived <= *self.recorded.lock() {
+            return;
+        }
+        let recorded = inventory::record_log(&self.source.repository, self.source.writer.timeline, archived).await;
+        self.note(Duty::Inventory, recorded.as_ref().err());
+        if recorded.is_ok() {
+            *self.recorded.lock() = archived;
+        }
+    }
+
+    /// Whether an owner of an older release had pruned when this supervisor began. That owner may have pruned the copy, too.
+    #[must_use]
+    pub const fn follows_unrecorded_prune(&self) -> bool {
+        self.follows_unrecorded_prune
     }
 
     /// What a restore to the newest write has to fetch. `None` until an audit has seen a base backup of this timeline.
@@ -277,7 +306,7 @@ impl Supervisor {
                 self.archive(host, stop).await?;
                 let is_complete = self.archived.get() >= committed.get();
                 self.fence.record().is_closed = is_complete && self.upkeep.is_embedded;
-                let _ = timeout(SAVE_TIMEOUT, self.save()).await;
+                let _ = timeout(SAVE_TIMEOUT, join(self.save(), self.record_log())).await;
                 Ok(is_complete)
             };
             let work = async {

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use mainstay_engine::{Epoch, Lsn, TimelineId};
 
+use super::proof::restore_in_memory;
 use super::{archive_into, base, primary, restore_latest};
 use crate::error::{Error, Result};
 use crate::repository::Key;
 use crate::testing::{FaultStore, History, T1, contents, damage, names, range_of, remove, repository};
 use crate::upkeep::copy::{Copier, CopyProgress, CopyScope, CopyStats};
+use crate::upkeep::verify::accept_losses;
 use crate::{Target, WriterId, plan, verify};
 
 const T2: TimelineId = TimelineId(0x72);
@@ -20,6 +22,20 @@ async fn copy(from: &Arc<FaultStore>, to: &Arc<FaultStore>, scope: CopyScope) ->
     copier.copy_bases().await?;
     copier.check().await?;
     Ok(progress.stats())
+}
+
+pub(super) async fn copy_all(from: &Arc<FaultStore>, to: &Arc<FaultStore>) -> Result<CopyStats> {
+    copy(from, to, CopyScope::All).await
+}
+
+/// Returns the records of a history that can be restored.
+async fn restorable(store: &Arc<FaultStore>, history: &History) -> Vec<u64> {
+    let mut found = Vec::new();
+    for lsn in history.lsns() {
+        let Ok(planned) = plan(&repository(store), Target::Lsn(Lsn(lsn)), None).await else { continue };
+        found.extend(restore_in_memory(store, &planned, 1).await.is_ok().then_some(lsn));
+    }
+    found
 }
 
 /// A repository with two epochs and two base backups.
@@ -64,6 +80,64 @@ async fn a_copy_can_be_restored_wherever_it_is_interrupted_and_then_continues() 
         }
     }
     assert_eq!(contents(&from).await, before);
+}
+
+#[tokio::test]
+async fn after_a_whole_copy_it_can_restore_all_that_the_source_can() {
+    for lack in ["latest", "gap", "base", "sst", "wal"] {
+        let (from, history) = source().await;
+        let to = FaultStore::new(1);
+        copy(&from, &to, if lack == "latest" { CopyScope::Latest } else { CopyScope::All }).await.unwrap();
+        let history = history.epoch(3, 20);
+        archive_into(&repository(&from), &history, primary(3)).await;
+        base(&repository(&from), &history, 55, primary(3)).await;
+        if lack == "gap" {
+            assert_eq!(copy(&from, &to, CopyScope::Latest).await.unwrap().gaps.len(), 1);
+        } else if let Some(oldest) = names(&to, lack).await.first() {
+            remove(&to, oldest).await;
+        }
+        assert_eq!(copy_all(&from, &to).await.unwrap().gaps, [], "{lack}");
+        assert_eq!(restorable(&to, &history).await, history.lsns(), "{lack}");
+        assert_eq!(names(&to, "base").await, names(&from, "base").await, "{lack}");
+        assert_intact(&to).await;
+        assert_eq!(copy_all(&from, &to).await.unwrap(), CopyStats::default(), "{lack}");
+        // Neither the document of the gap nor the earlier start of the copy hides a loss.
+        for name in names(&to, "wal").await.iter().filter(|name| *range_of(name).start() <= 41) {
+            remove(&to, name).await;
+        }
+        let verified = verify(&repository(&to), 0.0, |_, _| ()).await.unwrap();
+        assert!(verified.findings[0].problem.contains("LSN 1-") && verified.accepted_gaps.is_empty(), "{verified:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_copy_that_lacks_an_older_timeline_fails_and_stays_usable() {
+    let (from, history) = source().await;
+    let writer = WriterId { timeline: T2, ..primary(3) };
+    let restored = history.cut(35).timeline(3, T2, T1, 1000).epoch(3, 5);
+    archive_into(&repository(&from), &restored.from(35), writer).await;
+    base(&repository(&from), &restored, 1002, writer).await;
+    let to = FaultStore::new(1);
+    copy(&from, &to, CopyScope::Latest).await.unwrap();
+    let refused = copy_all(&from, &to).await.unwrap_err().to_string();
+    assert!(refused.contains(&format!("lacks history of timeline {T1}")), "{refused}");
+    copy(&from, &to, CopyScope::Newer).await.unwrap();
+    assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 1005);
+}
+
+#[tokio::test]
+async fn damage_in_the_source_fails_a_whole_copy_until_it_is_accepted() {
+    let (from, history) = source().await;
+    let to = FaultStore::new(1);
+    let log = names(&from, "wal").await;
+    damage(&from, log.iter().find(|name| range_of(name).contains(&15)).unwrap(), 300).await;
+    for _ in 0..2 {
+        assert!(copy_all(&from, &to).await.unwrap_err().to_string().contains("--accept-loss"));
+    }
+    let findings = verify(&repository(&from), 1.0, |_, _| ()).await.unwrap().findings;
+    assert_eq!(accept_losses(&repository(&from), &findings).await.unwrap(), []);
+    copy_all(&from, &to).await.unwrap();
+    assert_eq!(restorable(&to, &history).await, restorable(&from, &history).await);
 }
 
 #[tokio::test]

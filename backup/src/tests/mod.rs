@@ -15,6 +15,7 @@ mod far_store;
 mod following;
 mod formats;
 mod instant;
+mod inventory;
 mod locked;
 mod measuring;
 mod merging;

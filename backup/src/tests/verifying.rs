@@ -1,12 +1,12 @@
 //! Every damaged, missing or swapped object is named by `verify`, and is never restored.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mainstay_engine::{Lsn, TimelineId};
 
 use super::proof::{content, restore_in_memory};
 use super::{archive_all, archiver, base, drain, options, primary};
+use crate::catalog::inventory;
 use crate::restore::plan::{Target, plan};
 use crate::testing::{FaultStore, Faults, History, MemoryLog, T1, copy, damage, names, range_of, remove, repository};
 use crate::upkeep::verify::{AcceptedGap, VerifyResult, verify};
@@ -35,6 +35,7 @@ async fn archived() -> (Arc<FaultStore>, [History; 2]) {
     let second = WriterId { timeline: T2, ..primary(3) };
     archive_all(&store, &t2.from(30), second, 400).await;
     base(&repository(&store), &t2, fork + 5, second).await;
+    inventory::record_log(&repository(&store), T2, t2.end().lsn).await.unwrap();
     (store, [t1, t2])
 }
 
@@ -86,25 +87,15 @@ async fn every_damaged_object_is_named_and_never_restored() {
 
 #[tokio::test]
 async fn every_missing_object_is_named_and_never_skipped() {
-    let (whole, _) = archived().await;
-    let all = names(&whole, "").await;
-    // The archive may have ended before its last objects, and a base backup may have been deleted. No restore needs the
-    // log before the oldest base backup.
-    let last_log = all.iter().filter(|n| n.starts_with("wal/")).fold(BTreeMap::new(), |mut last, name| {
-        last.insert(name.split('/').nth(1).unwrap().to_owned(), name.clone());
-        last
-    });
-    let is_old = |name: &str| name.starts_with("wal/") && *range_of(name).end() <= 10;
-    let leaves_no_trace =
-        |name: &String| name.starts_with("base/") || is_old(name) || last_log.values().any(|last| last == name);
-    for name in &all {
-        let (store, histories) = archived().await;
-        // The names of base backups are random.
-        let Some(name) = names(&store, "").await.into_iter().find(|n| n == name) else { continue };
+    let (store, histories) = archived().await;
+    let last_entry = names(&store, "inventory").await.pop();
+    for name in names(&store, "").await.into_iter().filter(|name| Some(name) != last_entry.as_ref()) {
+        copy(&store, &name, "kept").await;
         remove(&store, &name).await;
         let found = found(&store).await;
-        assert!(found.contains(&name) || leaves_no_trace(&name), "{name}: {found:?}");
+        assert!(found.contains(&name), "{name}: {found:?}");
         assert_never_wrong(&store, &histories, &name).await;
+        copy(&store, "kept", &name).await;
     }
 }
 
@@ -139,18 +130,6 @@ async fn an_unreachable_store_is_an_error_and_no_finding() {
     assert!(matches!(empty, Err(Error::NoRepository(_))), "{empty:?}");
 }
 
-/// Deleting the log before a base backup leaves nothing that a restore lacks.
-#[tokio::test]
-async fn log_that_was_deleted_before_a_base_backup_is_not_missing() {
-    let (store, _) = archived().await;
-    for name in names(&store, &format!("wal/{T1}")).await {
-        if *range_of(&name).end() <= 10 {
-            remove(&store, &name).await;
-        }
-    }
-    assert_eq!(verified(&store, 1.0).await.findings, []);
-}
-
 #[tokio::test]
 async fn an_accepted_gap_is_named_but_an_object_lost_beside_it_is_missing() {
     let store = FaultStore::new(1);
@@ -166,7 +145,7 @@ async fn an_accepted_gap_is_named_but_an_object_lost_beside_it_is_missing() {
     let next = names(&store, "wal").await.into_iter().find(|name| *range_of(name).start() == 21).unwrap();
     remove(&store, &next).await;
     let all = verified(&store, 1.0).await;
-    assert_eq!((all.findings.len(), all.accepted_gaps), (1, vec![]));
+    assert_eq!((all.findings.len(), &all.findings[0].object, all.accepted_gaps), (1, &next, vec![gap]));
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Checks that a repository still has what a restore to the newest write needs, and writes again what this node still has \[I9\].
 //!
 //! An audit is cheap. It lists the log since the newest base backup, and reads one byte of each table and of a few log objects. So it
-//! finds objects that were deleted, emptied or moved to cold storage. Only a restore finds changed bytes; it then names the suspects.
+//! finds objects that were deleted, emptied or moved to cold storage. It finds changed bytes only in the objects that a reader has reported.
 //!
 //! Known limit: an audit can miss a single frozen log object until the next test restore.
 
@@ -18,7 +18,7 @@ use mainstay_tasks::blocking;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::end::up_to_newest_of;
 use crate::catalog::history::{bases, history};
-use crate::catalog::log_transfer::{fetch_header, fetch_object, upload};
+use crate::catalog::log_transfer::{fetch_header, upload};
 use crate::catalog::owners::BaseRef;
 use crate::catalog::timeline::{ensure_epoch, record_gap};
 use crate::catalog::{Catalog, LogSlice, PARALLEL_READS, split_object_error};
@@ -28,9 +28,9 @@ use crate::names::ObjectName;
 use crate::owner::log_source::{RecordSource, position_at};
 use crate::repository::Repository;
 use crate::repository::access::{Access, ObjectState};
+use crate::repository::damage::DamageReports;
 use crate::repository::documents::BaseDoc;
 use crate::repository::remembered::DocumentCache;
-use crate::repository::table_copy::read_content;
 use crate::repository::wal_object::WriterId;
 use crate::upload::archive::object::read_object;
 use crate::window::{Missing, utc};
@@ -90,6 +90,8 @@ pub struct Auditor {
     reached: Lsn,
     /// Records that are lost. They become a gap when a base backup is beyond them.
     lost: Vec<Missing>,
+    /// The reports of damage that the last run has seen.
+    reports: DamageReports,
 }
 
 impl std::fmt::Debug for Auditor {
@@ -111,6 +113,7 @@ impl Auditor {
             base_lsn: Lsn::ZERO,
             reached: Lsn::ZERO,
             lost: Vec::new(),
+            reports: DamageReports::default(),
         }
     }
 
@@ -121,15 +124,20 @@ impl Auditor {
         }
     }
 
-    /// Checks that everything up to `archived` can be restored, and repairs what it can. Reads all of the `suspects` that are needed.
+    /// Whether a reader has reported damage since the last run.
+    pub(crate) async fn has_new_reports(&self) -> Result<bool> {
+        Ok(self.repository.access().await?.damage_reports().await?.has_more_than(&self.reports))
+    }
+
+    /// Checks that everything up to `archived` can be restored, and repairs what it can. Reads the needed objects that were reported as damaged.
     ///
     /// # Errors
     /// `NewerEpoch`, `RepositoryGone` or an error of the store. The state of the repository is unknown then.
-    pub fn run<'a>(&'a mut self, archived: Lsn, suspects: &'a [ObjectName]) -> BoxFuture<'a, Result<AuditResult>> {
+    pub fn run(&mut self, archived: Lsn) -> BoxFuture<'_, Result<AuditResult>> {
         Box::pin(async move {
             let mut audit = AuditResult::default();
             self.reached = self.reached.max(archived);
-            audit.damage = match self.check(self.reached, suspects, &mut audit).await {
+            audit.damage = match self.check(self.reached, &mut audit).await {
                 Ok(damage) => damage,
                 Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::UnknownTimeline { .. }) => {
                     let next = if e.is_frozen() { "" } else { "; bring it back, or use a new URL" };
@@ -156,7 +164,6 @@ impl Auditor {
     async fn check(
         &mut self,
         archived: Lsn,
-        suspects: &[ObjectName],
         AuditResult { repaired, size, .. }: &mut AuditResult,
     ) -> Result<Option<RepositoryDamage>> {
         let timeline = self.writer.timeline;
@@ -164,6 +171,7 @@ impl Auditor {
             self.documents.keep(&self.repository, &self.writer, archived, self.since.map(|base| base.epoch)).await?,
         );
         let access = self.repository.access().await?;
+        self.reports = access.damage_reports().await?;
         let mut catalog = match self.since {
             Some(base) => Catalog::load_since(&self.repository, timeline, base).await?,
             None => {
@@ -202,12 +210,12 @@ impl Auditor {
             }
         }
         self.lost.clone_from(&lost);
-        if let Some(damage) = self.check_tables(&access, &base, suspects).await? {
+        if let Some(damage) = self.check_tables(&access, &base).await? {
             return Ok(Some(damage));
         }
         let hole = lost.first().map(|m| (m.first, format!("it has lost LSN {}-{}", m.first, m.last)));
         slices.retain(|p| hole.as_ref().is_none_or(|(first, _)| p.to < *first));
-        let Some((first, what)) = self.check_log(&access, &slices, suspects).await?.or(hole) else { return Ok(None) };
+        let Some((first, what)) = self.check_log(&access, &slices).await?.or(hole) else { return Ok(None) };
         // The object before may be unreadable, too. Only the base backup is known to be good then.
         let before = slices.iter().rfind(|p| p.to < first && p.to == p.name.last);
         let end = match before {
@@ -254,20 +262,11 @@ impl Auditor {
     }
 
     /// Checks the tables and the manifest of a base backup.
-    async fn check_tables(
-        &self,
-        access: &Access,
-        base: &BaseDoc,
-        suspects: &[ObjectName],
-    ) -> Result<Option<RepositoryDamage>> {
-        let manifest = (ObjectName::Manifest(base.manifest.blake3), base.manifest.blake3, base.manifest.bytes);
-        let tables = base.tables.iter().map(|t| (ObjectName::Table(t.blake3), t.blake3, t.bytes));
-        let check = |(name, blake3, bytes)| async move {
-            let mut problem = problem_of(access, &name, bytes).await?;
-            if problem.is_none() && suspects.contains(&name) {
-                problem = damage_in(read_content(access, &name, blake3, bytes, None, &|_| ()).await)?;
-                self.repository.damaged().lock().extend(problem.map(|_| name));
-            }
+    async fn check_tables(&self, access: &Access, base: &BaseDoc) -> Result<Option<RepositoryDamage>> {
+        let manifest = (ObjectName::Manifest(base.manifest.blake3), base.manifest.bytes);
+        let tables = base.tables.iter().map(|t| (ObjectName::Table(t.blake3), t.bytes));
+        let check = |(name, bytes)| async move {
+            let problem = problem_of(access, &self.reports, name, bytes).await?;
             Ok::<_, Error>(problem.map(|problem| (name, problem)))
         };
         let checks: Vec<_> = tables.chain([manifest]).map(check).collect();
@@ -283,13 +282,8 @@ impl Auditor {
     }
 
     /// Checks some log objects. Returns the first record of one that is unusable, and why it is.
-    async fn check_log(
-        &self,
-        access: &Access,
-        slices: &[LogSlice],
-        suspects: &[ObjectName],
-    ) -> Result<Option<(Lsn, String)>> {
-        let is_suspect = |p: &LogSlice| suspects.contains(&ObjectName::Wal(p.name));
+    async fn check_log(&self, access: &Access, slices: &[LogSlice]) -> Result<Option<(Lsn, String)>> {
+        let is_suspect = |p: &LogSlice| self.reports.names(ObjectName::Wal(p.name));
         // Lifecycle rules choose by age and by size.
         let likely =
             [slices.first(), slices.iter().find(|p| p.bytes >= FREEZES_FROM), slices.iter().max_by_key(|p| p.bytes)];
@@ -301,11 +295,7 @@ impl Auditor {
         chosen.dedup();
         for slice in chosen {
             let name = ObjectName::Wal(slice.name);
-            let mut problem = problem_of(access, &name, slice.bytes).await?;
-            if problem.is_none() && is_suspect(slice) {
-                problem = damage_in(fetch_object(access, &slice.name).await)?;
-            }
-            if let Some(problem) = problem {
+            if let Some(problem) = problem_of(access, &self.reports, name, slice.bytes).await? {
                 return Ok(Some((slice.from, format!("{name} {problem}"))));
             }
         }
@@ -314,18 +304,16 @@ impl Auditor {
 }
 
 /// Says why an object of this size cannot be read, as the rest of a sentence.
-async fn problem_of(access: &Access, name: &ObjectName, bytes: u64) -> Result<Option<&'static str>> {
-    Ok(match access.probe_state(name).await? {
-        ObjectState::Readable(size) if size == bytes => None,
-        ObjectState::Readable(_) => Some("has the wrong size"),
+async fn problem_of(
+    access: &Access,
+    reports: &DamageReports,
+    name: ObjectName,
+    bytes: u64,
+) -> Result<Option<&'static str>> {
+    Ok(match access.probe_state(&name).await? {
+        ObjectState::Readable(size) if size != bytes => Some("has the wrong size"),
+        ObjectState::Readable(_) => reports.is_damaged(access, name, bytes).await?.then_some("is damaged"),
         ObjectState::Frozen => Some("is in cold storage (thaw it, or use a new URL)"),
         ObjectState::Missing => Some("is missing"),
     })
-}
-
-fn damage_in<T>(read: Result<T>) -> Result<Option<&'static str>> {
-    match read {
-        Err(Error::Damaged { .. }) => Ok(Some("is damaged")),
-        read => read.map(|_| None),
-    }
 }

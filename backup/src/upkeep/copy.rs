@@ -1,12 +1,13 @@
 //! Copies a repository into another one, which may have another key.
 //!
-//! A copy only grows at its end, in the order of the history, and each object comes after all that it needs. So it can be restored at
-//! any moment, an interrupted copy continues by itself, and nothing returns that a prune of the copy has deleted.
+//! A copy grows at its end, in the order of the history, and each object comes after all that it needs. So it can be restored at
+//! any moment, and an interrupted copy continues by itself. Only `fill.rs` adds older history.
 //!
-//! The source is only read. Not even a pin delays its prunes: a copy that falls behind one gets a gap.
+//! The source gets nothing but reports of its damage. Not even a pin delays its prunes: a copy that falls behind one gets a gap.
 
 mod bases;
 mod catalogs;
+mod fill;
 mod log;
 mod reports;
 
@@ -25,7 +26,7 @@ use crate::catalog::inference::{TimelineBeginning, rank};
 use crate::catalog::latest::choose_timeline;
 use crate::catalog::log_transfer::fetch_end;
 use crate::catalog::timeline::record_gap;
-use crate::catalog::{Catalog, TimelineArchive, split_object_error};
+use crate::catalog::{Catalog, TimelineArchive, inventory, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::access::Access;
@@ -43,11 +44,13 @@ use catalogs::{bases_of, load_copy, load_source};
 /// Which part of a repository to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CopyScope {
-    /// Everything that is newer than the copy.
+    /// Everything that the source can restore.
     All,
+    /// Everything that is newer than the copy. So nothing returns that a prune of the copy has deleted.
+    Newer,
     /// Only the newest base backup, and the log after it.
     Latest,
-    /// As `Latest` if the copy has no base backup, and as `All` otherwise.
+    /// As `Latest` if the copy has no base backup, and as `Newer` otherwise.
     Continue,
 }
 
@@ -78,6 +81,8 @@ struct TimelineCopyProgress {
     base: Option<Position>,
     /// Epochs that are known to have a document.
     epochs: BTreeSet<Epoch>,
+    /// The last record that was uploaded, until the inventory has it.
+    unrecorded: Option<Lsn>,
 }
 
 /// The progress of a [`Copier`]. Clones share it.
@@ -201,20 +206,31 @@ impl Copier {
                 scope => scope,
             };
             for doc in this.older_timelines(&catalog, &copy)?.into_iter().filter(|_| scope != CopyScope::Latest) {
-                let finished = async {
-                    this.begin(&catalog, &copy, doc, scope).await?;
-                    this.log_of(doc).await?;
-                    this.bases_of(doc).await
-                };
-                match finished.await {
-                    // The source cannot restore the rest of this timeline either, or an operator has given up that of the copy.
-                    Ok(()) | Err(Error::NoBase { .. } | Error::Gap { .. } | Error::Diverged { .. }) => {}
-                    Err(e) => return Err(e),
-                }
+                this.copy_older(&catalog, &copy, doc, scope).await?;
             }
             this.begin(&catalog, &copy, &this.timeline, scope).await?;
             Ok(this)
         })
+    }
+
+    /// Copies a timeline before the chosen one. Once the next one has begun in the copy, nothing can be added to it.
+    async fn copy_older(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc, scope: CopyScope) -> Result<()> {
+        let finished = async {
+            self.begin(source, copy, doc, scope).await?;
+            self.log_of(doc).await?;
+            self.bases_of(doc).await
+        };
+        match finished.await {
+            // The source cannot restore the rest of this timeline either.
+            Ok(()) | Err(Error::NoBase { .. } | Error::Gap { .. }) => {}
+            // An operator has given up the rest that the copy has.
+            Err(Error::Diverged { .. }) => return Ok(()),
+            Err(e) => return Err(e),
+        }
+        if scope == CopyScope::All {
+            self.fill(&self.whole_source().await?, doc).await?;
+        }
+        Ok(())
     }
 
     /// Returns the timelines to copy before the chosen one, oldest first. One that is older than the newest in the copy would look
@@ -282,7 +298,8 @@ impl Copier {
         self.continue_from(&self.timeline, &newest).await
     }
 
-    /// Makes sure that the copy can restore all that it is taken to have, because an earlier run may have left less.
+    /// Makes sure that the copy can restore all that it is taken to have, because an earlier run may have left less. With
+    /// [`CopyScope::All`], that is all that the source can restore.
     ///
     /// # Errors
     /// `Uncopied` if it cannot, even after [`Copier::start_over`]; or those of that call.
@@ -290,16 +307,28 @@ impl Copier {
         Box::pin(async move {
             let mut auditor = Auditor::new(self.to.clone(), writer(&self.timeline, Epoch(u64::MAX)), None);
             let end = self.progress.end(self.timeline()).unwrap_or_default().lsn;
-            let mut damage = auditor.run(end, &[]).await?.damage;
+            let mut damage = auditor.run(end).await?.damage;
             if damage.as_ref().is_some_and(|damage| damage.needs_base) {
                 self.start_over().await?;
                 self.copy_log().await?;
-                damage = auditor.run(end, &[]).await?.damage;
+                damage = auditor.run(end).await?.damage;
             }
-            damage.map_or(Ok(()), |damage| {
-                Err(Error::Uncopied { what: format!("{} is damaged", self.to.url()), why: damage.what })
-            })
+            if let Some(damage) = damage {
+                return Err(Error::Uncopied { what: format!("{} is damaged", self.to.url()), why: damage.what });
+            }
+            if self.scope == CopyScope::All {
+                self.complete().await?;
+            }
+            self.record_log(self.timeline()).await
         })
+    }
+
+    /// Tells the inventory of the copy where the log of a timeline ends.
+    async fn record_log(&self, timeline: TimelineId) -> Result<()> {
+        let Some(last) = self.progress.of(timeline).unrecorded else { return Ok(()) };
+        inventory::record_log(&self.to, timeline, last).await?;
+        self.progress.update(timeline, |progress, _| _ = progress.unrecorded.take_if(|lsn| *lsn == last));
+        Ok(())
     }
 
     /// Returns base backups of a timeline in the source, oldest first. They include the last one at or before `since`, and all later ones.
@@ -352,7 +381,7 @@ impl Copier {
         self.accept_gap_before(copy, doc).await?;
         let log = log.or(base);
         self.progress
-            .update(timeline, |progress, _| *progress = TimelineCopyProgress { log, base, epochs: BTreeSet::new() });
+            .update(timeline, |progress, _| *progress = TimelineCopyProgress { log, base, ..Default::default() });
         let bases = bases_of(source, timeline)?;
         let start = match (log, scope) {
             (Some(log), CopyScope::Latest) => bases.last().filter(|newest| newest.at.lsn > log.lsn),

@@ -24,6 +24,7 @@ use ulid::Ulid;
 use super::retention::{RetainedSet, is_in_use};
 use crate::catalog::base::{BaseInfo, read_whole};
 use crate::catalog::history::history;
+use crate::catalog::inventory::{self, Items};
 use crate::catalog::log_transfer::fetch_end;
 use crate::catalog::restore_point::read_points;
 use crate::catalog::{Catalog, PARALLEL_READS, TimelineArchive, split_object_error};
@@ -194,6 +195,7 @@ enum Mode<'a> {
 
 /// Deletes objects of one repository.
 struct Sweep<'a> {
+    repository: &'a Repository,
     access: Access,
     catalog: Catalog,
     /// The timelines that may still have log objects.
@@ -203,21 +205,29 @@ struct Sweep<'a> {
     has_more: AtomicBool,
     /// The first refusal of the store to delete an object.
     refusal: Mutex<Option<Error>>,
+    /// The deletions whose entry in the inventory had no room. The lock keeps the sweeps from competing for the next entry.
+    unrecorded: tokio::sync::Mutex<Items>,
 }
 
 impl<'a> Sweep<'a> {
-    async fn new(repository: &Repository, mode: Mode<'a>, store_time: CommitTs) -> Result<Self> {
+    async fn new(repository: &'a Repository, mode: Mode<'a>, store_time: CommitTs) -> Result<Self> {
         let access = repository.access().await?;
         let (logs, _) = access.list_logs().await?;
         let catalog = Catalog::load_outline(repository, &logs).await?;
         if !catalog.problems.is_empty() {
             return Err(Error::Unreadable(catalog.problems.join("; ")));
         }
-        let (has_more, refusal) = Default::default();
-        Ok(Self { access, catalog, logs, mode, store_time, has_more, refusal })
+        let (has_more, refusal, unrecorded) = Default::default();
+        Ok(Self { repository, access, catalog, logs, mode, store_time, has_more, refusal, unrecorded })
     }
 
     async fn run(self, policy: &RetentionPolicy, now: CommitTs, own: Option<TimelineId>) -> Result<PruneResult> {
+        let swept = self.sweep_all(policy, now, own).await;
+        let recorded = inventory::record_deleted(self.repository, self.unrecorded.into_inner()).await;
+        swept.and_then(|pruned| recorded.map(|()| pruned))
+    }
+
+    async fn sweep_all(&self, policy: &RetentionPolicy, now: CommitTs, own: Option<TimelineId>) -> Result<PruneResult> {
         let kept = self.decide(policy, now, own).await?;
         let judge = |base: &BaseSummary| BaseDecision { base: BaseInfo::from(base), kept_for: kept.reasons(base.id) };
         let mut bases: Vec<_> = self.catalog.bases.iter().map(judge).collect();
@@ -238,10 +248,11 @@ impl<'a> Sweep<'a> {
         let mut log = ObjectTotals::default();
         let sweeps = self.logs.iter().map(|t| self.sweep_log(*t, self.catalog.archive(*t), kept.log.get(t).copied()));
         side_by_side(sweeps.collect()).await?.into_iter().for_each(|deleted| log.add(deleted));
-        // Pins, test objects and the history belong to no backup, so it is no error if they stay.
+        // Pins, test objects, reports and the history belong to no backup, so it is no error if they stay.
         let refusal = self.refusal.lock().take();
         self.sweep(ListingScope::Pins, |l| Some(self.is_old(l))).await?;
         self.sweep(ListingScope::Probes, |l| Some(self.is_old(l))).await?;
+        self.delete(&self.access.obsolete_reports(|l| self.is_old(l)).await?).await?;
         let oldest_us = self.store_time.0.saturating_sub(AGE_MAX_US);
         // A copy gets an object later than its name says.
         let named_before = ObjectName::Objectives(now.0.saturating_sub(AGE_MAX_US));
@@ -249,7 +260,7 @@ impl<'a> Sweep<'a> {
         if let Some(e) = refusal {
             return Err(Error::Undeleted(Box::new(e)));
         }
-        Ok(PruneResult { bases, tables, log, has_more: self.has_more.into_inner() })
+        Ok(PruneResult { bases, tables, log, has_more: self.has_more.load(Ordering::Relaxed) })
     }
 
     /// Decides what to keep. A database that starts on empty disks leaves a timeline each time. So this reads the log only of those
@@ -398,8 +409,25 @@ impl<'a> Sweep<'a> {
         }
     }
 
+    /// Tells the inventory of a deletion. In a full store, that has to wait until the deletion has made room.
+    async fn record(&self, deletion: Items) -> Result<()> {
+        let mut unrecorded = self.unrecorded.lock().await;
+        if matches!(self.mode, Mode::Pinned(..)) {
+            match inventory::record_deleted(self.repository, deletion.clone()).await {
+                Err(e) if is_full(&e) => {}
+                recorded => return recorded,
+            }
+        }
+        unrecorded.objects.extend(deletion.objects);
+        unrecorded.log.extend(deletion.log);
+        Ok(())
+    }
+
     /// Deletes objects, unless this is a dry run. Returns false if the store refuses to delete some.
     async fn delete(&self, names: &[ObjectName]) -> Result<bool> {
+        if !matches!(self.mode, Mode::DryRun) {
+            self.record(inventory::deletion_of(names)).await?;
+        }
         let refusal = match self.mode {
             Mode::DryRun => None,
             Mode::Full { now_us } => delete_without_pin(&self.access, names, now_us).await?,

@@ -7,6 +7,7 @@
 
 mod content;
 mod latest;
+mod losses;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -17,16 +18,16 @@ use serde::Serialize;
 
 use crate::catalog::base::parallel_reads;
 use crate::catalog::end::archived_lsn;
+use crate::catalog::inventory::Inventory;
 use crate::catalog::log_ranges::LogRanges;
-use crate::catalog::owners::{OwnerDoc, OwnershipState};
+use crate::catalog::owners::OwnerDoc;
 use crate::catalog::{NAMES_AHEAD, TimelineArchive, wal_object};
 use crate::error::{Error, Result};
-use crate::names::{ContentHash, ListingScope, ObjectName, UnknownNames, WalName};
+use crate::names::{ContentHash, ListingScope, ObjectName, UnknownNames};
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary, Document, EpochDoc, GapDoc, TimelineDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::pin::has_unfinished_prune;
-use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::{number, text};
 use crate::repository::wal_object::is_possible_size;
 use crate::repository::{Repository, read_document};
@@ -36,6 +37,7 @@ use crate::upkeep::retention::GRACE;
 use crate::window::Missing;
 use content::{BlobToVerify, ProgressCallback, contents};
 pub use latest::verify_latest;
+pub use losses::accept_losses;
 
 /// The problem of an object that is not damaged, but has an unknown name.
 pub const UNKNOWN_NAME: &str = "has a name that this program does not understand; a newer one may have written it";
@@ -83,8 +85,10 @@ pub struct VerifyResult {
     pub bytes_read: u64,
     /// Everything that is wrong. Empty if the repository is intact.
     pub findings: Vec<Finding>,
-    /// Records that were never archived, or whose loss the cluster has reported. They are no findings.
+    /// Records that were never archived, or whose loss the cluster has reported or the operator has accepted. They are no findings.
     pub accepted_gaps: Vec<AcceptedGap>,
+    /// The base backups and restore points whose loss the operator has accepted.
+    pub accepted_losses: Vec<String>,
     /// What could not be checked, and why. That is no finding.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unchecked: Option<String>,
@@ -100,7 +104,7 @@ impl VerifyResult {
 /// Verifies all documents, and that no object is missing. Reads the content of a random `share` of the other objects,
 /// from 0 to 1. Calls `progress` with the bytes read and the total.
 ///
-/// Without versions, two kinds of loss leave no trace: the document of a base backup, and the last log objects, for which there is [`missing_end`].
+/// Without versions, the loss of log objects that are newer than the inventory leaves no trace. For those, there is [`missing_end`].
 ///
 /// # Errors
 /// `NoRepository`, or an error of the store. What it could not read is then unknown, not damaged.
@@ -191,6 +195,7 @@ struct Verifier {
     now: CommitTs,
     access: Access,
     cluster: ClusterId,
+    inventory: Inventory,
     out: VerifyResult,
     /// The objects that have a finding.
     reported: HashSet<String>,
@@ -204,6 +209,7 @@ impl Verifier {
             now: repository.as_of().unwrap_or_else(|| repository.env().clock.wall()),
             access,
             cluster: ClusterId(0),
+            inventory: Inventory::default(),
             out: VerifyResult::default(),
             reported: HashSet::new(),
             sample: Sample { share, seed: repository.env().rng.next_u64() },
@@ -213,8 +219,12 @@ impl Verifier {
 
     /// Adds a finding. The first one about an object explains the others.
     fn report(&mut self, object: impl ToString, problem: impl ToString) {
+        let object = object.to_string();
+        if self.is_accepted(&object) {
+            return;
+        }
         let (object, problem) = match self.out.findings.len() {
-            ..FINDINGS_MAX => (object.to_string(), problem.to_string()),
+            ..FINDINGS_MAX => (object, problem.to_string()),
             _ => (self.access.url().to_owned(), "has more problems, which are not listed".to_owned()),
         };
         if self.reported.insert(object.clone()) {
@@ -226,8 +236,13 @@ impl Verifier {
     fn report_end(&mut self, plan: &RestorePlan) {
         match &plan.lost_end {
             Some(what) => self.report_lost_end(what),
-            None => self.out.unchecked.clone_from(&plan.unchecked_end),
+            None => plan.unchecked_end.iter().for_each(|why| self.note_unchecked(why)),
         }
+    }
+
+    fn note_unchecked(&mut self, why: &str) {
+        let earlier = self.out.unchecked.take().map(|earlier| earlier + "; ");
+        self.out.unchecked = Some(earlier.unwrap_or_default() + why);
     }
 
     fn report_lost_end(&mut self, what: &str) {
@@ -253,6 +268,8 @@ impl Verifier {
     /// Checks that no document and no log object is missing, and counts the objects.
     async fn check_names(&mut self) -> Result<Names> {
         (self.out, self.reported, self.sample_bytes) = Default::default();
+        // The inventory names only what was there before the listings.
+        let owner = self.read_inventory().await?;
         let timelines: Vec<TimelineDoc> = self
             .documents(ListingScope::Timelines, |d: &TimelineDoc| (d.cluster, ObjectName::Timeline(d.timeline)))
             .await?;
@@ -260,18 +277,17 @@ impl Verifier {
             .documents(ListingScope::Epochs, |d: &EpochDoc| (d.cluster, ObjectName::Epoch(d.timeline, d.epoch)))
             .await?;
         let (mut bases, mut seen, listed) = (Vec::new(), HashSet::new(), self.list(ListingScope::Bases).await?);
+        self.report_lost_documents(&listed).await?;
         let count = |this: &mut Self, base: BaseDoc| {
+            if this.inventory.accepted_objects.contains(&ObjectName::Base(base.id)) {
+                return;
+            }
             contents(&base, &mut seen).for_each(|c| this.count(c.bytes, this.sample.contains(&c.name)));
             bases.push(BaseSummary::from(&base));
         };
         self.read_documents(listed, |d: &BaseDoc| (d.cluster, ObjectName::Base(d.id)), count).await?;
         let gap = |d: &GapDoc| (d.cluster, ObjectName::Gap(d.timeline, d.first_lsn, d.last_lsn));
         let accepted: Vec<GapDoc> = self.documents(ListingScope::Gaps, gap).await?;
-        let OwnershipState { owner, damage, .. } =
-            OwnershipState::read(&self.access, self.cluster, &DocumentCache::default()).await?;
-        if let Some((name, why)) = damage {
-            self.report(name, format!("cannot be read, so the order of the timelines is inferred: {why}"));
-        }
         self.out.bases = bases.len() as u64;
         let mut archives: BTreeMap<TimelineId, TimelineArchive> = BTreeMap::new();
         for epoch in epochs {
@@ -281,7 +297,8 @@ impl Verifier {
         let logs = self.undocumented_logs(&timelines).await?;
         // A parent of which the repository has nothing is not missing: the cluster came from another repository, or from etcd.
         let based = bases.iter().map(|b| b.timeline);
-        let named: BTreeSet<_> = archives.keys().copied().chain(based).chain(logs).collect();
+        let recorded = self.inventory.logs().map(|range| range.timeline);
+        let named: BTreeSet<_> = archives.keys().copied().chain(based).chain(logs).chain(recorded).collect();
         for timeline in named.iter().filter(|t| !timelines.contains_key(t)) {
             self.report_missing(&ObjectName::Timeline(*timeline));
         }
@@ -362,6 +379,7 @@ impl Verifier {
             before.clone_from(&self.out.findings);
             names = self.check_names().await?;
         }
+        self.report_lost_log().await;
         let total = self.sample_bytes;
         // A merge may have added objects since the first pass.
         let progress = |bytes: u64| progress(bytes.min(total), total);
@@ -477,10 +495,15 @@ impl Verifier {
             self.report_missing(&ObjectName::Epoch(timeline, *epoch));
         }
         // Without these documents, it is not known where the epochs end.
-        let (Some((first, last)), true) = (log.ends(), undocumented.is_empty()) else {
+        if !undocumented.is_empty() {
             return Vec::new();
+        }
+        let missing = |(first, last)| Missing { timeline, first, last };
+        let recorded = self.inventory.log_of(timeline);
+        let Some((first, last)) = log.ends() else {
+            return recorded.map(|all| missing((all.first, all.last))).into_iter().collect();
         };
-        let end = if log.is_full() { last } else { last.max(needed.1) };
+        let end = if log.is_full() { last } else { last.max(needed.1).max(recorded.map_or(last, |range| range.last)) };
         // The log before a base backup may have been deleted. Then the archive starts with the object that continues a
         // base backup.
         let mut before: Vec<Lsn> = bases.iter().filter(|b| b.timeline == timeline).map(|b| b.at.lsn).collect();
@@ -491,20 +514,7 @@ impl Verifier {
             (None, Some(base)) if !continues_base => base.next(),
             _ => first.from,
         };
-        log.gaps(start, end).map(|(first, last)| Missing { timeline, first, last }).collect()
-    }
-
-    /// Reports a gap, unless it was accepted.
-    fn report_gap(&mut self, archive: &TimelineArchive, gap: Missing, accepted: &[GapDoc]) {
-        let Missing { timeline, first, last } = gap;
-        if accepted.iter().any(|a| a.timeline == timeline && a.first_lsn <= first && last <= a.last_lsn) {
-            self.out.accepted_gaps.push(AcceptedGap { timeline, first_lsn: first, last_lsn: last });
-            return;
-        }
-        let epoch = archive.epochs.values().filter(|f| f.start_lsn <= first).map(|f| f.epoch).max();
-        let name = WalName::new(timeline, epoch.unwrap_or_default(), first, last);
-        let problem = format!("is missing: nothing in LSN {first}-{last} can be restored");
-        self.report(ObjectName::Wal(name), problem);
+        log.gaps(recorded.map_or(start, |range| range.first.min(start)), end).map(missing).collect()
     }
 }
 

@@ -15,9 +15,11 @@ use mainstay_engine::tree::{Checkpoint, CheckpointFiles};
 use mainstay_engine::{ClusterId, Position};
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::inventory;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::access::ObjectState;
+use crate::repository::damage::DamageReports;
 use crate::repository::documents::{BaseDoc, BlobRef, FORMAT, TableRef};
 use crate::repository::pin::Pin;
 use crate::repository::table_upload::{parallel_tables, upload_table};
@@ -54,7 +56,7 @@ impl BaseSource {
 ///
 /// # Errors
 /// `Damaged` if a table file does not have the hash in the checkpoint; `ForeignCluster`, `Probe`, or an error of the
-/// store. After an error no base backup exists, and the next attempt reuses the uploaded tables.
+/// store. The next attempt reuses the uploaded tables.
 pub async fn create_base(
     repository: &Repository,
     source: &BaseSource,
@@ -79,6 +81,7 @@ fn upload_base<'a>(
     Box::pin(async move {
         let access = repository.access().await?;
         repository.state_format(&access).await?;
+        let reports = &access.damage_reports().await?;
         let manifest = BlobRef { blake3: ContentHash::of(&source.manifest), bytes: source.manifest.len() as u64 };
         let total = source.tables.iter().map(|t| t.bytes).fold(manifest.bytes, u64::saturating_add);
         let done = AtomicU64::new(0);
@@ -93,7 +96,7 @@ fn upload_base<'a>(
                 let name = ObjectName::Table(ContentHash(table.blake3));
                 let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));
                 let send = |replace| upload_table(access, fs, &source.files, &name, &table, replace, paced);
-                if ensure_content(repository, writer.cluster, &name, table.bytes, send).await? {
+                if ensure_content(repository, reports, writer.cluster, &name, table.bytes, send).await? {
                     uploaded.fetch_add(table.bytes, Ordering::Relaxed);
                 } else {
                     advance(table.bytes);
@@ -103,7 +106,7 @@ fn upload_base<'a>(
         };
         let uploads: Vec<_> = source.tables.iter().map(upload).collect();
         stream::iter(uploads).buffer_unordered(parallel_tables(&access)).try_collect::<()>().await?;
-        if ensure_manifest(repository, writer.cluster, source.manifest.clone().into()).await? {
+        if ensure_manifest(repository, reports, writer.cluster, source.manifest.clone().into()).await? {
             uploaded.fetch_add(manifest.bytes, Ordering::Relaxed);
         }
         advance(manifest.bytes);
@@ -127,6 +130,7 @@ fn upload_base<'a>(
         }
         // If the repository disappeared meanwhile, the uploads may have gone into a directory that is not the repository.
         repository.check_present(writer.cluster).await?;
+        inventory::record_written(repository, name).await?;
         Ok(BaseInfo { uploaded_bytes: uploaded.into_inner(), ..BaseInfo::from(&doc) })
     })
 }
@@ -135,14 +139,17 @@ fn upload_base<'a>(
 /// object. Returns whether it was sent.
 pub(crate) async fn ensure_content<F: Future<Output = Result<()>>>(
     repository: &Repository,
+    reports: &DamageReports,
     cluster: ClusterId,
     name: &ObjectName,
     bytes: u64,
     send: impl FnOnce(bool) -> F,
 ) -> Result<bool> {
-    let is_damaged = repository.damaged().lock().contains(name);
-    let unusable = match repository.access().await?.probe_state(name).await? {
-        ObjectState::Readable(size) if size == bytes && !is_damaged => return Ok(false),
+    let access = repository.access().await?;
+    let unusable = match access.probe_state(name).await? {
+        ObjectState::Readable(size) if size == bytes && !reports.is_damaged(&access, *name, bytes).await? => {
+            return Ok(false);
+        }
         ObjectState::Readable(_) => Some(("is damaged", "delete it")),
         ObjectState::Frozen => Some(("is in cold storage", "thaw it")),
         ObjectState::Missing => None,
@@ -154,17 +161,21 @@ pub(crate) async fn ensure_content<F: Future<Output = Result<()>>>(
         }
         (sent, _) => sent?,
     }
-    repository.damaged().lock().remove(name);
     Ok(true)
 }
 
 /// Uploads a manifest unless the repository has a usable copy. Returns whether it was sent.
-pub(crate) async fn ensure_manifest(repository: &Repository, cluster: ClusterId, manifest: Bytes) -> Result<bool> {
+pub(crate) async fn ensure_manifest(
+    repository: &Repository,
+    reports: &DamageReports,
+    cluster: ClusterId,
+    manifest: Bytes,
+) -> Result<bool> {
     let name = ObjectName::Manifest(ContentHash::of(&manifest));
     let access = repository.access().await?;
     let bytes = manifest.len() as u64;
     let send = |replace| async move {
         if replace { access.put_content(&name, manifest).await } else { access.create(&name, manifest).await.map(drop) }
     };
-    ensure_content(repository, cluster, &name, bytes, send).await
+    ensure_content(repository, reports, cluster, &name, bytes, send).await
 }

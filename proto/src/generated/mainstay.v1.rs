@@ -6703,6 +6703,27 @@ pub struct Identity {
     #[prost(bool, tag = "6")]
     pub leads: bool,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StopNotice {
+    /// the timeline of the sender's data
+    #[prost(uint64, tag = "1")]
+    pub timeline: u64,
+    /// the end of its log
+    #[prost(message, optional, tag = "2")]
+    pub last: ::core::option::Option<LogEnd>,
+    /// the last epoch that it has led, and the last LSN that may have been acknowledged by then
+    #[prost(message, optional, tag = "3")]
+    pub acknowledged: ::core::option::Option<LogEnd>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StopAnswer {
+    /// whether the receiver is the primary, does not stop, and has the log of the sender
+    #[prost(bool, tag = "1")]
+    pub keeps_log: bool,
+    /// as in `StopNotice`, if the receiver no longer acknowledges writes
+    #[prost(message, optional, tag = "2")]
+    pub acknowledged: ::core::option::Option<LogEnd>,
+}
 /// The epoch and the LSN of a record.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogEnd {
@@ -7223,6 +7244,28 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Peer", "Identify"));
             self.inner.unary(req, path, codec).await
         }
+        /// Says that the sender stops, and asks who else has its writes. A primary that stops, too, answers when it acknowledges no more.
+        pub async fn announce_stop(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StopNotice>,
+        ) -> std::result::Result<tonic::Response<super::StopAnswer>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::CheckedCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Peer/AnnounceStop",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Peer", "AnnounceStop"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Streams the log from the primary to a replica. The replica sends a hello first, and then acknowledgements.
         pub async fn replicate(
             &mut self,
@@ -7310,6 +7353,11 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::IdentifyRequest>,
         ) -> std::result::Result<tonic::Response<super::Identity>, tonic::Status>;
+        /// Says that the sender stops, and asks who else has its writes. A primary that stops, too, answers when it acknowledges no more.
+        async fn announce_stop(
+            &self,
+            request: tonic::Request<super::StopNotice>,
+        ) -> std::result::Result<tonic::Response<super::StopAnswer>, tonic::Status>;
         /// Server streaming response type for the Replicate method.
         type ReplicateStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::PrimaryMessage, tonic::Status>,
@@ -7532,6 +7580,49 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = IdentifySvc(inner);
+                        let codec = crate::CheckedCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Peer/AnnounceStop" => {
+                    #[allow(non_camel_case_types)]
+                    struct AnnounceStopSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::StopNotice>
+                    for AnnounceStopSvc<T> {
+                        type Response = super::StopAnswer;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StopNotice>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::announce_stop(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AnnounceStopSvc(inner);
                         let codec = crate::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

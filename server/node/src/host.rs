@@ -11,7 +11,7 @@ use futures::stream::BoxStream;
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::{ClusterId, Env, TimelineId};
 use mainstay_proto::v1;
-use mainstay_replication::core::Timeouts;
+use mainstay_replication::core::{LogEnd, Timeouts};
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_replication::rule::{DiskId, NodeId};
 
@@ -79,11 +79,34 @@ pub trait PeerClient: Debug + Send + Sync {
     /// Asks the node with this peer address for its identity.
     async fn identify(&self, addr: &str, timeout: Duration) -> Result<PeerIdentity, IdentifyError>;
 
+    /// Tells the node with this peer address that this one stops. The caller limits the time.
+    async fn announce_stop(&self, addr: &str, notice: StopNotice) -> anyhow::Result<StopAnswer>;
+
     /// Asks the node with this client address for its diagnosis, without events.
     async fn diagnose(&self, addr: &str) -> anyhow::Result<v1::DiagnoseResponse>;
 
     /// Lets the node with this client address take a base backup.
     async fn create_backup(&self, addr: &str) -> anyhow::Result<BackupProgress>;
+}
+
+/// What a node that stops tells the other members.
+#[derive(Clone, Copy, Debug)]
+pub struct StopNotice {
+    /// The timeline of its data.
+    pub timeline: TimelineId,
+    /// The end of its log.
+    pub last: LogEnd,
+    /// The last epoch that it has led, and the last LSN that may have been acknowledged by then.
+    pub acknowledged: Option<LogEnd>,
+}
+
+/// What a member answers to a [`StopNotice`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct StopAnswer {
+    /// Whether the member is the primary, does not stop, and has the log of the node that stops.
+    pub keeps_log: bool,
+    /// As [`StopNotice::acknowledged`], if the member no longer acknowledges writes.
+    pub acknowledged: Option<LogEnd>,
 }
 
 /// The identity of the node at an address.

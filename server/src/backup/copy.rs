@@ -26,7 +26,9 @@ Examples:
   mainstay backup copy --repository s3://bucket/prod --repository-at -2h --to s3://new-bucket/prod
 
 The copy can be restored as soon as it has a base backup, also while this command runs or after it was
-interrupted. Run the command again to add what is newer than the copy. It never deletes anything.
+interrupted. Run the command again to add what the copy lacks. It never deletes anything.
+
+After exit code 0, the copy can restore all that the repository can, or with --latest, the newest write.
 
 If the copy needs other credentials, put MAINSTAY_COPY_ before the names of their variables, as in
 MAINSTAY_COPY_AWS_ACCESS_KEY_ID. With the setting copy.repository, the cluster keeps a copy current by itself.")]
@@ -44,6 +46,9 @@ pub struct CopyArgs {
     /// Copy only the newest base backup and the log after it
     #[arg(long)]
     latest: bool,
+    /// Copy only what is newer than the copy, so that nothing returns that a prune has deleted there
+    #[arg(long, conflicts_with = "latest")]
+    only_newer: bool,
     /// The last timeline to copy, if two clusters continue the same data; default: the newest
     #[arg(long, value_name = "TIMELINE", value_parser = parse_timeline)]
     timeline: Option<TimelineId>,
@@ -68,7 +73,11 @@ pub(super) async fn run(global: &GlobalArgs, args: CopyArgs) -> anyhow::Result<E
     let to = super::with_warnings(Repository::open_copy(&args.to, key)?);
     let state = CopyProgress::default();
     let copying = async {
-        let scope = if args.latest { CopyScope::Latest } else { CopyScope::All };
+        let scope = match (args.latest, args.only_newer) {
+            (true, _) => CopyScope::Latest,
+            (_, true) => CopyScope::Newer,
+            _ => CopyScope::All,
+        };
         let copier = Copier::start(&from, &to, args.timeline, scope, state.clone()).await?;
         copier.copy_log().await?;
         copier.copy_bases().await?;

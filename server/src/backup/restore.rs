@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
-use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget};
+use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget, WrongClock};
 use mainstay_backup::catalog::end::{is_wrong_time, time_offset};
 use mainstay_backup::evidence::recovery::{FailureTime, Recovery};
 use mainstay_backup::restore::RestorePhase;
@@ -318,6 +318,9 @@ async fn open_and_restore(
     if !args.instant {
         repository = repository.with_older_keys(|_| ());
     }
+    if args.read_only || args.dry_run {
+        repository = repository.without_damage_reports();
+    }
     let repository = args.rate.limit(repository).with_retries(stop.clone(), |error, left| {
         output::eprint(format!(
             "waiting for the repository, for up to {} more min: {error}",
@@ -452,7 +455,7 @@ async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<Resto
     };
     let (place, offset_us) = match planned {
         Ok(plan) => ("there", plan.time_offset_us),
-        Err(e) if matches!(e.downcast_ref(), Some(mainstay_backup::Error::Store { .. })) => return,
+        Err(e) if matches!(e.downcast_ref(), Some(mainstay_backup::Error::Store { .. } | WrongClock { .. })) => return,
         Err(_) => ("at the end of the archive", at_end.await),
     };
     let Some(offset_us) = offset_us else { return };

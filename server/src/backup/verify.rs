@@ -1,7 +1,7 @@
 //! `mainstay backup verify`: reads the objects in a repository and names every one that is damaged or missing.
 
 use clap::Args;
-use mainstay_backup::upkeep::verify::{AcceptedGap, missing_end};
+use mainstay_backup::upkeep::verify::{AcceptedGap, accept_losses, missing_end};
 use mainstay_backup::{Finding, Repository, VerifyResult, verify, verify_latest};
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_node::codes::Exit;
@@ -24,13 +24,14 @@ Examples:
   mainstay backup verify --repository s3://bucket/prod
   mainstay backup verify --repository s3://bucket/prod --sample 10%
   mainstay backup verify --repository s3://bucket/prod --latest
+  mainstay backup verify --repository s3://bucket/prod --accept-loss
 
 Without --repository, this verifies the repository of the running cluster. Only then, or with --endpoints, it also
-notices that the newest log objects are missing. With --sample, it still checks that every object exists,
+notices that log objects of the last half hour are missing. With --sample, it still checks that every object exists,
 but reads only a random part of the data, a different one each time.
 
 Gaps are reported, but are not an error: records that were never archived, or whose loss the cluster has repaired
-with a base backup.
+with a base backup. Any other loss is a problem until you accept it with --accept-loss.
 
 Exit code 4 if an object is damaged or missing.")]
 pub struct VerifyArgs {
@@ -47,6 +48,9 @@ pub struct VerifyArgs {
     /// With --latest: the timeline; default: the newest one
     #[arg(long, value_name = "ID", requires = "latest", value_parser = parse_timeline)]
     timeline: Option<TimelineId>,
+    /// Give up the base backups and the parts of the log that are lost or damaged, so that they are no longer problems
+    #[arg(long, conflicts_with_all = ["latest", "repository_at"])]
+    accept_loss: bool,
     #[command(flatten)]
     rate: RateArgs,
 }
@@ -68,6 +72,12 @@ struct VerifyReport<'a> {
     is_past: bool,
     #[serde(skip)]
     is_latest: bool,
+    /// Whether the repository has a report of all damage, so that a new base backup replaces the objects.
+    #[serde(skip)]
+    is_reported: bool,
+    /// The problems that this run has accepted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    newly_accepted: Vec<Finding>,
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: VerifyArgs) -> anyhow::Result<Exit> {
@@ -83,6 +93,12 @@ pub(crate) async fn run(global: &GlobalArgs, args: VerifyArgs) -> anyhow::Result
     progress.clear();
     let seconds = progress.seconds();
     let mut verified = FailedRequest::latest(&repository, global.output).advise(verified).await?;
+    let mut newly_accepted = Vec::new();
+    if args.accept_loss && !verified.findings.is_empty() {
+        let others = accept_losses(&repository, &verified.findings).await?;
+        newly_accepted = std::mem::replace(&mut verified.findings, others);
+        newly_accepted.retain(|finding| !verified.findings.contains(finding));
+    }
     if let Some((timeline, lsn)) = archived {
         verified.findings.extend(missing_end(&repository, timeline, lsn).await?);
     }
@@ -93,6 +109,8 @@ pub(crate) async fn run(global: &GlobalArgs, args: VerifyArgs) -> anyhow::Result
         seconds,
         is_past: repository.as_of().is_some(),
         is_latest: args.latest,
+        is_reported: repository.access().await.is_ok_and(|access| !access.has_unreported_damage()),
+        newly_accepted,
     };
     output::print(global.output, &outcome, || text(&outcome))?;
     Ok(if verified.findings.is_empty() { Exit::Ok } else { Exit::NegativeVerdict })
@@ -133,10 +151,17 @@ fn text(o: &VerifyReport<'_>) -> String {
              a moment within them\n"
         ));
     }
+    for name in &o.verified.accepted_losses {
+        out.push_str(&format!("accepted loss: {name}\n"));
+    }
+    for f in &o.newly_accepted {
+        out.push_str(&format!("accepted now: {} {}\n", f.object, f.problem));
+    }
     for f in findings {
         out.push_str(&format!("{} {}\n", f.object, f.problem));
     }
     out.push_str(&match findings.len() {
+        0 if !o.newly_accepted.is_empty() => format!("problems accepted: {}; there are no others", o.newly_accepted.len()),
         0 if objects_read == objects => "no damage".to_owned(),
         0 => "nothing is missing, and there is no damage in the sample".to_owned(),
         n if o.is_past => format!("problems found: {n}; if the accident has caused them, choose an earlier time with --repository-at"),
@@ -144,15 +169,16 @@ fn text(o: &VerifyReport<'_>) -> String {
         n if findings.iter().all(|f| f.problem == mainstay_backup::upkeep::verify::UNKNOWN_NAME) => {
             format!("problems found: {n}; use the newest release, or move these objects away if Mainstay has not written them")
         }
-        // A base backup does not upload a table or a manifest that can be read, unless a test restore has found it damaged.
+        // A base backup does not upload a table or a manifest that can be read, unless the repository has a report of its damage.
         n => {
             let is_content = |f: &Finding| f.object.starts_with("sst/") || f.object.starts_with("manifest/");
-            let is_reused = |f: &Finding| is_content(f) && f.problem.starts_with("is damaged");
+            let is_reused = |f: &Finding| !o.is_reported && is_content(f) && f.problem.starts_with("is damaged");
             let delete = if findings.iter().any(is_reused) { "delete damaged objects in sst/ and manifest/, and " } else { "" };
             let versions = if o.repository.starts_with("s3:") { "; if the nodes are lost, see `mainstay runbook backups-deleted`" } else { "" };
+            let accept = if o.is_latest { "" } else { ". Bring back what is lost, or give it up with --accept-loss" };
             format!(
                 "problems found: {n}; {delete}take a new base backup with `mainstay backup create`, so that restores do not need \
-                 the objects above{versions}"
+                 the objects above{versions}{accept}"
             )
         }
     });

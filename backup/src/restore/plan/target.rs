@@ -72,7 +72,7 @@ impl Planner {
         match target {
             Target::Latest => plan.target_kind = TargetKind::Latest,
             Target::Before(_) => plan.target_kind = TargetKind::Before,
-            Target::Time(_) => plan.time_offset_us = self.wrong_time(&plan).await?,
+            Target::Time(ts) => plan.time_offset_us = Box::pin(self.check_time(&plan, ts)).await?,
             Target::Lsn(_) | Target::Point(_) => {}
         }
         Ok(plan)

@@ -141,7 +141,7 @@ async fn costs_of_a_failover(old: &OldRepository, copy: &OldRepository) -> Vec<(
     let audit = async {
         let mut auditor = Auditor::new(repository.clone(), id, None);
         auditor.begin_at((&base).into());
-        assert_eq!(auditor.run(end.lsn, &[]).await.unwrap().damage, None);
+        assert_eq!(auditor.run(end.lsn).await.unwrap().damage, None);
     };
     let merge = async { assert_eq!(Merger::new(repository.clone(), id).run().await.unwrap(), MergeStats::default()) };
     let oldest = async {

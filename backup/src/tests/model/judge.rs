@@ -172,13 +172,13 @@ impl Judge<'_> {
         Some(ExpectedRestore { must_warn: expected.right != in_newest.right, ..expected })
     }
 
-    /// Whether a plan for a true time ends at about that time, or says that the time was wrong.
+    /// Whether a plan for a true time ends at about that time, or says that the time may have been behind.
     pub(super) fn is_true_time(&self, line: usize, true_us: i64, plan: &RestorePlan) -> bool {
         let moments = self.moments(line);
         let index = moments.iter().position(|moment| moment.at.lsn == plan.landing_lsn).unwrap();
         let is_right = moments[index].true_us <= true_us + 120 * SECOND
             && moments.get(index + 1).is_none_or(|next| next.true_us > true_us - 120 * SECOND);
-        is_right || plan.time_offset_us.is_some()
+        is_right || plan.time_offset_us.is_some_and(|us| us < 0)
     }
 
     fn point(&self, name: &str) -> ExpectedRestore {

@@ -21,10 +21,10 @@ use super::prefixes::data_of;
 use super::proof::{DIR, content};
 use crate::restore::plan::TargetMatch;
 use crate::testing::repository_with;
-use crate::{RestoreOptions, RestorePlan, Result, Target, plan_keys, restore, restore_keys};
+use crate::{Error, RestoreOptions, RestorePlan, Result, Target, plan_keys, restore, restore_keys};
 use judge::Judge;
 use remains::RemainingObjects;
-use world::{Data, KEYS, POINTS, World};
+use world::{Data, KEYS, Moment, POINTS, World};
 
 /// Number of histories that every run plays. It then tries new ones for `MAINSTAY_SIM_SECONDS`.
 const HISTORIES: u64 = if cfg!(feature = "slow-tests") { 50 } else { 30 };
@@ -58,6 +58,7 @@ async fn a_restore_is_exact_or_says_why_not() {
             assert!(tally.contains_key(&(kind, outcome)), "no restore to a target of the kind {kind:?} {outcome}");
         }
     }
+    assert!(seeds::is_given() || tally.contains_key(&("true time", "refuses")));
 }
 
 /// Restores to a random target, and judges the result.
@@ -91,6 +92,16 @@ async fn try_target(judge: &Judge<'_>, tally: &mut Tally) {
         )
     };
     let outcome = match &result {
+        Err(Error::WrongClock { by_cluster, by_store, .. }) => {
+            let is_ahead = |moment: &Moment| moment.at.ts.0.cast_signed() > moment.true_us;
+            assert!(
+                world.lines.iter().flat_map(|line| &line.moments).any(is_ahead),
+                "{}",
+                report("no clock was ahead")
+            );
+            assert!(by_cluster < by_store, "{}", report("the readings agree"));
+            "refuses"
+        }
         Err(_) => {
             assert!(expected.as_ref().is_none_or(|e| !e.must_succeed), "{}", report("it should succeed"));
             "fails"

@@ -7,26 +7,32 @@ use super::catalogs::{bases_of, load_source};
 use super::{Copier, CopyScope};
 use crate::catalog::base::fetch_manifest;
 use crate::catalog::restore_point::{bases_named, namesake, read_each_point};
-use crate::catalog::split_object_error;
+use crate::catalog::{inventory, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::create_document;
-use crate::repository::documents::{BaseDoc, BaseSummary, TableRef, TimelineDoc};
+use crate::repository::damage::DamageReports;
+use crate::repository::documents::{BaseDoc, BaseSummary, PointDoc, TableRef, TimelineDoc};
 use crate::repository::pin::Pin;
 use crate::repository::table_upload::{parallel_tables, transfer_table};
 use crate::restore::remote::INSTANT_POINT;
 use crate::upload::base::{ensure_content, ensure_manifest};
 
+/// Whether a restore point belongs into a copy. Nobody would remove those of instant restores there.
+pub(super) fn is_copied(point: &PointDoc) -> bool {
+    !point.name.to_string().starts_with(INSTANT_POINT)
+}
+
 impl Copier {
     pub(super) async fn bases_of(&self, doc: &TimelineDoc) -> Result<()> {
+        self.record_log(doc.timeline).await?;
         let mut result = Ok(());
         let mut skip = |what: String, e: Error| result = Err(Error::Uncopied { what, why: e.to_string() });
         let no_point = |url: &str| format!("cannot read a restore point in {url}");
         let points = read_each_point(&self.source, doc.cluster).await?.into_iter();
         let mut points: Vec<_> =
             points.filter_map(|p| p.map_err(|e| skip(no_point(self.from.url()), e)).ok()).collect();
-        // Nobody would remove those of instant restores from the copy.
-        points.retain(|point| !point.name.to_string().starts_with(INSTANT_POINT));
+        points.retain(is_copied);
         if self.scope == CopyScope::Latest {
             let held = self.to.restore_points().await?;
             points.retain(|point| held.contains_key(&point.name.to_string()));
@@ -51,16 +57,22 @@ impl Copier {
                 }
             }
             for point in own {
-                let name = point.name.to_string();
-                match split_object_error(bases_named(&self.target, doc.cluster, &name).await)? {
-                    Ok(held) if held.contains(&base.id) => {}
-                    Ok(held) if held.is_empty() => self.to.create_restore_point(&name, base.id).await?,
-                    Ok(_) => self.to.create_restore_point(&namesake(&name, base.id), base.id).await?,
-                    Err(e) => skip(no_point(self.to.url()), e),
+                if let Err(e) = split_object_error(self.copy_point(point).await)? {
+                    skip(no_point(self.to.url()), e);
                 }
             }
         }
         result
+    }
+
+    /// Copies a restore point whose base backup the copy has.
+    pub(super) async fn copy_point(&self, point: &PointDoc) -> Result<()> {
+        let name = point.name.to_string();
+        match bases_named(&self.target, point.cluster, &name).await? {
+            held if held.contains(&point.base) => Ok(()),
+            held if held.is_empty() => self.to.create_restore_point(&name, point.base).await,
+            _ => self.to.create_restore_point(&namesake(&name, point.base), point.base).await,
+        }
     }
 
     /// Copies what the copy lacks of a base backup.
@@ -74,9 +86,10 @@ impl Copier {
 
     async fn copy_pinned(&self, doc: &TimelineDoc, base: &BaseDoc, pin: &Pin) -> Result<()> {
         self.to.state_format_of(&self.from).await?;
-        let copies: Vec<_> = base.tables.iter().map(|table| self.copy_table(doc, table)).collect();
+        let reports = self.target.damage_reports().await?;
+        let copies: Vec<_> = base.tables.iter().map(|table| self.copy_table(doc, table, &reports)).collect();
         stream::iter(copies).buffer_unordered(parallel_tables(&self.target)).try_collect::<()>().await?;
-        ensure_manifest(&self.to, doc.cluster, fetch_manifest(&self.source, base).await?).await?;
+        ensure_manifest(&self.to, &reports, doc.cluster, fetch_manifest(&self.source, base).await?).await?;
         pin.check()?;
         self.state_timeline(doc).await?;
         let name = ObjectName::Base(base.id);
@@ -84,6 +97,7 @@ impl Copier {
             return Err(self.target.conflict(&name));
         }
         self.to.check_present(doc.cluster).await?;
+        inventory::record_written(&self.to, name).await?;
         self.progress.update(doc.timeline, |progress, copied| {
             progress.base = progress.base.into_iter().chain([base.at.into()]).max_by_key(|at| at.lsn);
             copied.bases += 1;
@@ -91,10 +105,10 @@ impl Copier {
         Ok(())
     }
 
-    async fn copy_table(&self, doc: &TimelineDoc, table: &TableRef) -> Result<()> {
+    async fn copy_table(&self, doc: &TimelineDoc, table: &TableRef, reports: &DamageReports) -> Result<()> {
         let name = ObjectName::Table(table.blake3);
         let send = |replace| transfer_table(&self.source, &self.target, table, replace);
-        if ensure_content(&self.to, doc.cluster, &name, table.bytes, send).await? {
+        if ensure_content(&self.to, reports, doc.cluster, &name, table.bytes, send).await? {
             self.progress.update(doc.timeline, |_, copied| copied.bytes += table.bytes);
         }
         Ok(())

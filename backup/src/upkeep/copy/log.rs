@@ -79,7 +79,8 @@ impl Copier {
         }
     }
 
-    async fn copy_slices(
+    /// Copies consecutive records. They continue `after`, unless that has no timestamp.
+    pub(super) async fn copy_slices(
         &self,
         doc: &TimelineDoc,
         archive: &TimelineArchive,
@@ -110,7 +111,7 @@ impl Copier {
         read
     }
 
-    /// Adds an object to the end of the copy's log.
+    /// Adds an object to the copy's log.
     async fn append(&self, doc: &TimelineDoc, archive: &TimelineArchive, object: WalObjectBuilder) -> Result<()> {
         let (timeline, epoch) = (doc.timeline, object.end().epoch);
         let writer = writer(doc, epoch);
@@ -131,7 +132,8 @@ impl Copier {
         upload(&self.target, &header.name, bytes).await?;
         self.to.check_present(doc.cluster).await?;
         self.progress.update(timeline, |progress, copied| {
-            progress.log = Some(header.end());
+            progress.log = progress.log.into_iter().chain([header.end()]).max_by_key(|at| at.lsn);
+            progress.unrecorded = progress.unrecorded.max(Some(header.name.last));
             progress.epochs.insert(epoch);
             copied.records += header.records;
             copied.bytes += size;

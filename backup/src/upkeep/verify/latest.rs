@@ -75,10 +75,7 @@ impl Verifier {
         for problem in plan.problems.iter().filter(|problem| plan.lost_end.as_ref() != Some(problem)) {
             match problem.split([' ', ':']).find(|word| ObjectName::parse(word).is_some()) {
                 Some(object) => self.report_unusable(object, problem),
-                None => {
-                    self.out.unchecked =
-                        Some(self.out.unchecked.iter().chain([problem]).cloned().collect::<Vec<_>>().join("; "))
-                }
+                None => self.note_unchecked(problem),
             }
         }
         self.out.bases = u64::from(!plan.base.is_empty());

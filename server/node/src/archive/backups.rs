@@ -101,7 +101,7 @@ impl supervisor::SupervisorHost for NodeSupervisorHost<'_> {
             let addr = replica_for_base(self.driver, self.store.committed().get(), self.session.bases().newest())?;
             self.session.supervisor.audit().await;
             if self.session.supervisor.audits().needs_base() {
-                // Only this node knows what has to be replaced.
+                // A replica has other tables, so its base backup would not replace the damaged ones.
                 return None;
             }
             let taken = self.take_base_on(&addr).await.map_err(|error| format!("{error:#}"));

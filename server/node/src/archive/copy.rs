@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mainstay_backup::catalog::inventory;
 use mainstay_backup::supervisor::Duty;
 use mainstay_backup::supervisor::known_repository::{RepositoryRole, recall, remember};
 use mainstay_backup::supervisor::{AuditScheduler, AuditStatus};
@@ -147,6 +148,12 @@ impl CopyTask {
             sleep(CHECK_INTERVAL / 10).await;
         }
         let (copy, timeline) = (&copy_state.audits.repository, copy_state.writer.timeline);
+        if self.keep.is_some()
+            && self.session.supervisor.follows_unrecorded_prune()
+            && let Err(error) = inventory::restart(copy).await
+        {
+            tracing::warn!(%error, "`backup verify` may report as lost what an older release has pruned from the copy");
+        }
         let mut repair = Repair::default();
         loop {
             match Copier::start(first, copy, Some(timeline), CopyScope::Continue, copy_state.progress.clone()).await {
@@ -236,7 +243,7 @@ impl CopyTask {
                 copied.clone_from(&newest);
             }
             let is_new = copy_state.progress.stats().bases > before;
-            if is_new || audits.is_due() {
+            if is_new || audits.is_due().await {
                 audits.run(copy_state.end()).await;
             }
             if !audits.needs_base() {

@@ -18,6 +18,7 @@ mod remote_tables;
 mod retention;
 mod settings;
 mod standby;
+mod stop_notices;
 mod term;
 pub mod test_restore;
 mod unused_points;
@@ -53,6 +54,7 @@ pub(crate) use ownership::{ANSWER_TIMEOUT, leave_record, unstored_record};
 pub use retention::RetainedLog;
 pub use settings::{BackupSettings, StoredSettings};
 pub use standby::Standby;
+pub use stop_notices::StopNotices;
 pub use term::OwnerSessions;
 pub(crate) use work::run;
 
@@ -86,13 +88,13 @@ pub struct ArchiveParts {
     pub base_backups: Arc<BaseBackups>,
     /// Retains the log that is not archived.
     pub retention: RetainedLog,
+    /// What the members tell each other when they stop.
+    pub stop: StopNotices,
     host: Host,
     options: ArchiverOptions,
     test_restores: TestRestoreTask,
     tables: OnceLock<Arc<RepositoryTables>>,
     standby: OnceLock<Standby>,
-    /// The deadline for the last uploads. Set if a signal stops this node.
-    pub(crate) deadline: OnceLock<tokio::time::Instant>,
 }
 
 impl Archive {
@@ -126,7 +128,7 @@ impl Archive {
             test_restores: TestRestoreTask::new(config, host.events.clone()),
             tables: OnceLock::new(),
             standby: OnceLock::new(),
-            deadline: OnceLock::new(),
+            stop: StopNotices::default(),
         })))
     }
 

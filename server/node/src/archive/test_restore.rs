@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use mainstay_backup::names::ObjectName;
 use mainstay_backup::repository::copy_variables;
 use mainstay_backup::supervisor::AuditScheduler;
 use mainstay_backup::supervisor::known_repository::RepositoryLocation;
@@ -48,8 +47,6 @@ const BYTES_MAX: u64 = 4 << 30;
 const SPACE_FACTOR: u64 = 4;
 /// Maximum download rate in bytes per second, as an argument.
 const MAX_RATE: &str = "32MiB";
-/// Maximum number of unusable objects that a result names.
-const SUSPECTS_MAX: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The result of a test restore.
@@ -63,9 +60,6 @@ pub struct TestRestoreResult {
     pub percent: u64,
     /// Why the backup cannot be restored, or empty.
     pub error: String,
-    /// The objects that were found to be unusable.
-    #[serde(default)]
-    objects: Vec<String>,
     /// What was tested: the URL of the repository with its options, and the timeline. Older releases leave them out.
     #[serde(default)]
     repository: String,
@@ -88,24 +82,11 @@ impl TestRestoreResult {
         self.failures().checked_sub(1).map_or(interval, retry)
     }
 
-    /// The objects that an audit should read completely.
-    fn suspects(&self) -> Vec<ObjectName> {
-        self.objects.iter().filter_map(|name| ObjectName::parse(name)).collect()
-    }
-
     /// Whether this result says anything about a timeline in a repository \[I13\].
     fn is_about(&self, repository: &str, timeline: TimelineId) -> bool {
         RepositoryLocation::of(&self.repository) == RepositoryLocation::of(repository)
             && self.timeline == timeline.to_string()
     }
-}
-
-/// The objects that a command has found to be unusable, and what is wrong with the first one.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
-struct Faults {
-    why: String,
-    objects: Vec<String>,
 }
 
 /// The parts of the JSON of `restore`, `backup verify` and errors that name faults, or say how much was read.
@@ -116,7 +97,6 @@ struct ChildOutput {
     findings: Vec<ChildFinding>,
     bytes_read: u64,
     error: Option<String>,
-    object: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -213,7 +193,6 @@ impl RepositoryTester {
     }
 
     fn set_result(&self, test_result: Option<TestRestoreResult>) {
-        *self.audits.suspects.lock() = test_result.as_ref().map(TestRestoreResult::suspects).unwrap_or_default();
         *self.result().lock() = test_result;
     }
 
@@ -254,24 +233,16 @@ impl RepositoryTester {
             Ok(result) => result,
             Err(_) => Err(anyhow::anyhow!("it takes longer than an hour")),
         };
-        let (percent, error, objects) = match result {
-            Ok(percent) => (percent, String::new(), Vec::new()),
-            Err(e) => (100, format!("{e:#}"), unusable_objects(e)),
+        let (percent, error) = match result {
+            Ok(percent) => (percent, String::new()),
+            Err(e) => (100, format!("{e:#}")),
         };
         let ms = u64::try_from(clock.monotonic().saturating_sub(started).as_millis()).unwrap_or(u64::MAX);
         let (repository, timeline) =
             (self.audits.repository.address().to_owned(), self.store.identity().timeline.to_string());
         let earlier_failures = self.result().lock().as_ref().map_or(0, TestRestoreResult::failures);
-        let test_result = TestRestoreResult {
-            at_us: clock.wall().0,
-            ms,
-            percent,
-            error,
-            objects,
-            repository,
-            timeline,
-            earlier_failures,
-        };
+        let test_result =
+            TestRestoreResult { at_us: clock.wall().0, ms, percent, error, repository, timeline, earlier_failures };
         if let Err(e) = write_json(&self.store, self.epoch, self.key(), &test_result).await {
             tracing::debug!(error = %e, "cannot remember the result of the test restore");
         }
@@ -290,7 +261,7 @@ impl RepositoryTester {
             self.shared
                 .events
                 .emit(Kind::TestRestoreFailed, format!("the test restore{from} failed: {}", test_result.error));
-            // This reads the objects that the test has found to be unusable.
+            // This reads the objects that the test has reported as damaged.
             self.audits.run(self.end()).await;
         }
     }
@@ -352,7 +323,7 @@ impl RepositoryTester {
             tracing::debug!(error = %e, "cannot lower the priority of the test restore");
         }
         let _stays_open = child.stdin.take();
-        Ok(check_output(&child.wait_with_output().await?)?)
+        check_output(&child.wait_with_output().await?).map_err(anyhow::Error::msg)
     }
 }
 
@@ -368,22 +339,15 @@ fn verified_percent(bytes_read: u64, bytes: u64) -> u64 {
 }
 
 /// Fails unless a command has ended well, and has not had to do without an object. Returns how many bytes it has verified.
-fn check_output(output: &Output) -> Result<u64, Faults> {
+fn check_output(output: &Output) -> Result<u64, String> {
     // An error is the last line of stderr.
     let error = || serde_json::from_slice(output.stderr.trim_ascii_end().rsplit(|byte| *byte == b'\n').next()?).ok();
     let Some(printed): Option<ChildOutput> = serde_json::from_slice(&output.stdout).ok().or_else(error) else {
-        return Err(Faults { why: "the process ended unexpectedly".to_owned(), objects: Vec::new() });
+        return Err("the process ended unexpectedly".to_owned());
     };
-    let findings = printed.findings.into_iter().map(|f| (f.object.clone(), format!("{} {}", f.object, f.problem)));
-    let (objects, reasons): (Vec<_>, Vec<_>) = printed.plan.unusable.into_iter().chain(findings).unzip();
-    let objects = objects.into_iter().chain(printed.object).take(SUSPECTS_MAX).collect();
-    printed.error.or(reasons.into_iter().next()).map_or(Ok(printed.bytes_read), |why| Err(Faults { why, objects }))
-}
-
-/// Returns the objects that have made a test fail.
-fn unusable_objects(error: anyhow::Error) -> Vec<String> {
-    let planned = error.downcast_ref().and_then(mainstay_backup::Error::object).map(|object| object.to_string());
-    error.downcast().map_or(Vec::from_iter(planned), |faults: Faults| faults.objects)
+    let findings = printed.findings.into_iter().map(|f| format!("{} {}", f.object, f.problem));
+    let mut faults = printed.error.into_iter().chain(printed.plan.unusable.into_values()).chain(findings);
+    faults.next().map_or(Ok(printed.bytes_read), Err)
 }
 
 /// Gives a command the credentials of the copy in place of those for the same kind of store.
@@ -448,14 +412,14 @@ mod tests {
     fn the_json_of_a_command_names_the_faults() {
         let check = |stdout: &str, stderr: &str| {
             let output = Output { status: Default::default(), stdout: stdout.into(), stderr: stderr.into() };
-            check_output(&output).map_err(|faults| (faults.why, faults.objects.concat()))
+            check_output(&output)
         };
-        let fault = |why: &str, object: &str| Err((why.to_owned(), object.to_owned()));
+        let fault = |why: &str| Err(why.to_owned());
         assert_eq!(check(r#"{"plan":{"problems":["an unknown name"]}}"#, "fetch: 5 %\n"), Ok(0));
         assert_eq!(check(r#"{"findings":[],"bytes_read":7}"#, ""), Ok(7));
-        assert_eq!(check(r#"{"plan":{"unusable":{"a":"a is empty"}}}"#, ""), fault("a is empty", "a"));
-        assert_eq!(check(r#"{"findings":[{"object":"b","problem":"is missing"}]}"#, ""), fault("b is missing", "b"));
-        assert_eq!(check("", "fetch: 5 %\n{\"error\":\"lost\",\"object\":\"c\"}\n"), fault("lost", "c"));
-        assert_eq!(check("", "fetch: 5 %\n"), fault("the process ended unexpectedly", ""));
+        assert_eq!(check(r#"{"plan":{"unusable":{"a":"a is empty"}}}"#, ""), fault("a is empty"));
+        assert_eq!(check(r#"{"findings":[{"object":"b","problem":"is missing"}]}"#, ""), fault("b is missing"));
+        assert_eq!(check("", "fetch: 5 %\n{\"error\":\"lost\",\"object\":\"c\"}\n"), fault("lost"));
+        assert_eq!(check("", "fetch: 5 %\n"), fault("the process ended unexpectedly"));
     }
 }

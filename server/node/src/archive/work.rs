@@ -10,6 +10,7 @@ use std::time::Duration;
 use mainstay_backup::owner::Fence;
 use mainstay_backup::supervisor::known_repository::{RepositoryRole, remember};
 use mainstay_backup::supervisor::{ArchiveSource, StoreLog, Supervisor, UpkeepOptions};
+use mainstay_backup::upkeep::due::CHECK_INTERVAL;
 use mainstay_backup::{ArchiverOptions, Repository};
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
@@ -34,7 +35,7 @@ const ENFORCING_INTERVAL: Duration = Duration::from_millis(250);
 /// Does the work of the archive until `stop` is canceled. A standby follows the archive instead.
 ///
 /// # Errors
-/// The node stops with acknowledged writes that nobody archives.
+/// The node stops with writes that a restore may lack, and that no running primary has.
 pub(crate) async fn run(
     archive: Archive,
     driver: Arc<Driver>,
@@ -51,11 +52,12 @@ pub(crate) async fn run(
         let store = driver.store()?;
         // The newest settings may be only in the log.
         let _ = store.applied().reached(store.committed().get()).await;
-        task.load(store).await;
         Some(store)
     };
     let mut ended = Ok(());
-    if let Some(Some(store)) = stop.run_until_cancelled(started).await {
+    // A node that stops before it has started must still check its writes.
+    if let Some(store) = stop.run_until_cancelled(started).await.unwrap_or_else(|| driver.store()) {
+        task.load(store).await;
         let settings = stop.run_until_cancelled(task.run(store));
         let timeout = stop.run_until_cancelled(archive.ownership.lead_without_answer(&driver));
         let work = ArchiveTasks { archive: &archive, driver: &driver, store, service: &service };
@@ -198,10 +200,9 @@ impl ArchiveTasks<'_> {
     async fn upload(&self, source: ArchiveSource, permit: UploadPermission, end: &CancellationToken) -> ArchiveEnd {
         let epoch = source.writer.epoch;
         match permit {
-            // The base backups are now the duty of the other cluster.
             UploadPermission::Fenced(owned) => {
                 let lsn = source.save_fenced(owned, is_client_write, end).await;
-                ArchiveEnd { epoch, lsn, has_base: true, damage: None }
+                ArchiveEnd { epoch, lsn, damage: None }
             }
             UploadPermission::Owner(fence) => {
                 self.own(source, fence, end).await;
@@ -249,6 +250,16 @@ impl ArchiveTasks<'_> {
             service.set_has_base(true);
             std::future::pending().await
         };
+        // The fetch of an instant restore reports the damaged tables that it meets.
+        let failing_fetch = async {
+            while let Some(fetch) = archive.tables.get().and_then(|tables| tables.remaining()) {
+                if fetch.error.is_some() {
+                    session.supervisor.audits().expect_reports();
+                }
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+            std::future::pending().await
+        };
         let primary = NodeSupervisorHost {
             host,
             base_backups,
@@ -261,6 +272,7 @@ impl ArchiveTasks<'_> {
         tokio::select! {
             ended = session.supervisor.run(&primary, end) => ended.unwrap_or_else(|error| tracing::info!(%error, "the archiver stopped")),
             () = first_base => {}
+            () = failing_fetch => {}
         }
         evidence.end_session(driver, store);
     }

@@ -27,7 +27,7 @@ use mainstay_replication::rule::{NodeId, Part};
 use mainstay_tasks::{spawn, spawn_blocking};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Endpoints, Node};
@@ -43,6 +43,8 @@ use new_cluster::ClusterFounder;
 /// Times from a signal until the last uploads are given up, and until the archive must have ended. The shipped services allow 60 s.
 const UPLOADS_TIMEOUT: Duration = Duration::from_secs(50);
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(56);
+/// Maximum time that a node which stops just after its start waits for its data, to check that the repository has it.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time for the other tasks to end. After that, the process ends anyway.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time that the only voter waits to become the primary before it reports that it has started. It may be waiting for
@@ -105,6 +107,8 @@ pub(crate) struct RunningNode<'a> {
     pub(crate) end: CancellationToken,
     config: &'a Config,
     is_restarted: bool,
+    /// Whether the directory had data of its own at the start. That of a standby comes from the repository.
+    has_own_data: bool,
     driving: JoinHandle<mainstay_engine::Result<ExitReason>>,
     data_check: DataDirectoryCheck<'a>,
     new_cluster: Option<ClusterFounder<'a>>,
@@ -163,7 +167,8 @@ impl<'a> RunningNode<'a> {
         check_witness(config, &driver, identity.is_some())?;
         check_part(config, &driver);
         let new_cluster = ClusterFounder::prepare(config, host, &driver, &archive, identity.is_some());
-        if identity.is_some() && archive.standby().is_none() {
+        let has_own_data = identity.is_some() && archive.standby().is_none();
+        if has_own_data {
             archive.ownership.hold_back(&driver, launch.restart == Some(RestartReason::Promoted));
         }
         let service =
@@ -177,6 +182,7 @@ impl<'a> RunningNode<'a> {
             end,
             config,
             is_restarted: launch.restart.is_some(),
+            has_own_data,
             data_check,
             new_cluster,
             handed_over: Ok(()),
@@ -206,18 +212,24 @@ impl<'a> RunningNode<'a> {
             why = until_promoted(archive.standby()) => Ok(NodeExit::Restart(why)),
         };
         self.end.cancel();
+        let deadline = archive.stop.deadline.get().filter(|_| archive.settings.repository().is_some());
+        let end = Instant::now() + STOP_TIMEOUT;
         let stopping = async {
             if !self.driving.is_finished() {
                 // The driver answers the waiting writes before it ends.
                 let _ = (&mut self.driving).await;
             }
+            archive.stop.driver_ended.cancel();
+            if deadline.is_some() {
+                archive.stop.announce(&self.driver, &self.node.service, &*self.node.host.peers).await;
+            }
+            archive.stop.announced.cancel();
             futures::future::join_all(tasks).await;
         };
-        let (end, deadline) =
-            (Instant::now() + STOP_TIMEOUT, archive.deadline.get().filter(|_| archive.settings.repository().is_some()));
         if timeout_at(end, stopping).await.is_err() {
             tracing::warn!("stopping takes too long; ending the process now");
         }
+        archive.stop.announced.cancel();
         self.archived =
             match timeout_at(deadline.map_or(end, |at| *at + (ARCHIVE_TIMEOUT - UPLOADS_TIMEOUT)), archiving).await {
                 Ok(Ok(archived)) => archived,
@@ -226,6 +238,11 @@ impl<'a> RunningNode<'a> {
                     "the archive did not stop in time, so the repository may lack acknowledged writes"
                 )),
             };
+        if deadline.is_some() && self.has_own_data && self.driver.store().is_none() {
+            self.archived = Err(anyhow::anyhow!(
+                "this node has stopped before it had opened its data, so it has not checked that the repository has its writes"
+            ));
+        }
         ended
     }
 
@@ -308,7 +325,10 @@ impl<'a> RunningNode<'a> {
                 () = stop.cancelled() => {
                     events.emit(Kind::Stopping, "the node stops, because it received a signal");
                     announce(LifecycleStage::Stopping);
-                    let _ = node.archive.deadline.set(Instant::now() + UPLOADS_TIMEOUT);
+                    let _ = node.archive.stop.deadline.set(Instant::now() + UPLOADS_TIMEOUT);
+                    if self.has_own_data {
+                        let _ = timeout(OPEN_TIMEOUT, ready.wait_for(|is_ready| *is_ready)).await;
+                    }
                     self.handed_over = stop::hand_over(driver, events).await;
                     stop::finish_writes(driver, &node.service.acks).await;
                     node.archive.evidence.close_records(driver);

@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt};
 use mainstay_proto::v1;
 
 use super::GrpcTransport;
-use crate::host::{BackupProgress, IdentifyError, PeerClient, PeerIdentity};
+use crate::host::{BackupProgress, IdentifyError, PeerClient, PeerIdentity, StopAnswer, StopNotice};
 use crate::net::{AdminToken, ChannelPool, Tls};
 
 /// Connections to the other nodes. Replication has its own ones, because they must belong to its runtime.
@@ -32,6 +32,10 @@ impl GrpcPeers {
 impl PeerClient for GrpcPeers {
     async fn identify(&self, addr: &str, timeout: Duration) -> Result<PeerIdentity, IdentifyError> {
         self.to_peer_ports.identify(addr, timeout).await
+    }
+
+    async fn announce_stop(&self, addr: &str, notice: StopNotice) -> anyhow::Result<StopAnswer> {
+        self.to_peer_ports.announce_stop(addr, notice).await
     }
 
     async fn diagnose(&self, addr: &str) -> anyhow::Result<v1::DiagnoseResponse> {

@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::wire;
+use crate::admin::Node;
 use crate::host::PeerIdentity;
 
 /// Implements `mainstay.v1.Peer`.
@@ -21,6 +22,8 @@ use crate::host::PeerIdentity;
 pub struct PeerApi {
     /// Receives the messages.
     pub driver: Arc<Driver>,
+    /// Answers the members that stop.
+    pub node: Node,
     /// The limit for all transfers of the data together.
     pub rate_limiter: RateLimiter,
     /// Canceled when the node stops.
@@ -73,6 +76,12 @@ impl Peer for PeerApi {
             disks: own.disks.iter().map(|disk| disk.0).collect(),
             leads: own.leads,
         }))
+    }
+
+    async fn announce_stop(&self, request: Request<v1::StopNotice>) -> Result<Response<v1::StopAnswer>, Status> {
+        let notice = wire::decode_stop_notice(request.into_inner());
+        let answer = self.node.archive.stop.answer(&self.driver, &self.node.service, notice).await;
+        Ok(Response::new(wire::encode_stop_answer(answer)))
     }
 
     async fn replicate(

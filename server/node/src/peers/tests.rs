@@ -70,6 +70,10 @@ impl Peer for Other {
         Err(Status::unimplemented(""))
     }
 
+    async fn announce_stop(&self, _: Request<v1::StopNotice>) -> Answer<v1::StopAnswer> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn replicate(&self, _: Request<Streaming<v1::ReplicaMessage>>) -> Answer<Self::ReplicateStream> {
         Err(Status::unimplemented(""))
     }

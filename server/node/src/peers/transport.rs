@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 
 use super::letter_streams::{LetterStreams, SEND_TIMEOUT};
 use super::wire;
-use crate::host::{IdentifyError, PeerIdentity};
+use crate::host::{IdentifyError, PeerIdentity, StopAnswer, StopNotice};
 use crate::net::{AddressError, ChannelPool, MESSAGE_BYTES_MAX, Tls};
 
 /// Maximum number of messages in a queue between the network and the driver.
@@ -98,6 +98,12 @@ impl GrpcTransport {
             for_transfers: Handle::current(),
             insecure: Arc::default(),
         }
+    }
+
+    /// Tells the node at `addr` that this one stops.
+    pub(super) async fn announce_stop(&self, addr: &str, notice: StopNotice) -> anyhow::Result<StopAnswer> {
+        let answer = self.connections.client(addr)?.announce_stop(wire::encode_stop_notice(notice)).await?;
+        Ok(wire::decode_stop_answer(answer.into_inner()))
     }
 
     /// Asks the node at `addr` for its identity.

@@ -13,6 +13,8 @@ use mainstay_replication::driver::{
 };
 use mainstay_replication::rule::{DiskId, MEMBERS_MAX, NodeId, Part};
 
+use crate::host::{StopAnswer, StopNotice};
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed message: {0}")]
 pub(super) struct MalformedMessage(&'static str);
@@ -83,6 +85,27 @@ fn decode_part(part: i32) -> Option<Part> {
         v1::Part::Joining => Some(Part::Joining),
         v1::Part::Spare => Some(Part::Spare),
     }
+}
+
+pub(super) fn encode_stop_notice(StopNotice { timeline, last, acknowledged }: StopNotice) -> v1::StopNotice {
+    v1::StopNotice {
+        timeline: timeline.0,
+        last: encode_log_end(last),
+        acknowledged: acknowledged.and_then(encode_log_end),
+    }
+}
+
+pub(super) fn decode_stop_notice(v1::StopNotice { timeline, last, acknowledged }: v1::StopNotice) -> StopNotice {
+    let acknowledged = acknowledged.map(Some).map(decode_log_end);
+    StopNotice { timeline: TimelineId(timeline), last: decode_log_end(last), acknowledged }
+}
+
+pub(super) fn encode_stop_answer(StopAnswer { keeps_log, acknowledged }: StopAnswer) -> v1::StopAnswer {
+    v1::StopAnswer { keeps_log, acknowledged: acknowledged.and_then(encode_log_end) }
+}
+
+pub(super) fn decode_stop_answer(v1::StopAnswer { keeps_log, acknowledged }: v1::StopAnswer) -> StopAnswer {
+    StopAnswer { keeps_log, acknowledged: acknowledged.map(Some).map(decode_log_end) }
 }
 
 const fn encode_log_end(end: LogEnd) -> Option<v1::LogEnd> {

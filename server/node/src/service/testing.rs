@@ -20,7 +20,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{AdmissionRequest, Failure, Operation, ReadOptions, Service, Write, WriteOutcome, WriteSource, deadline};
 use crate::config::{Config, ConfigLayers};
-use crate::host::{BackupProgress, Host, IdentifyError, PeerClient, PeerIdentity, RealRepositoryOpener};
+use crate::host::{
+    BackupProgress, Host, IdentifyError, PeerClient, PeerIdentity, RealRepositoryOpener, StopAnswer, StopNotice,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// A key in the memtable.
@@ -81,6 +83,10 @@ impl Transport for NoPeers {
 impl PeerClient for NoPeers {
     async fn identify(&self, _: &str, _: Duration) -> Result<PeerIdentity, IdentifyError> {
         Err(IdentifyError::Silent)
+    }
+
+    async fn announce_stop(&self, _: &str, _: StopNotice) -> anyhow::Result<StopAnswer> {
+        anyhow::bail!("there is no other node")
     }
 
     async fn diagnose(&self, _: &str) -> anyhow::Result<mainstay_proto::v1::DiagnoseResponse> {

@@ -173,14 +173,16 @@ impl ServerContext {
 
     pub(super) fn peers(&self, listener: Listener) -> ServeResult {
         let rate_limiter = RateLimiter::new(self.transfer_limit);
-        let peer = PeerServer::new(PeerApi { driver: Arc::clone(&self.driver), rate_limiter, end: self.end.clone() })
+        let api =
+            PeerApi { driver: Arc::clone(&self.driver), node: self.node.clone(), rate_limiter, end: self.end.clone() };
+        let peer = PeerServer::new(api)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let addresses = serde_json::to_string(self.node.addresses.own())?;
         let routes = Routes::new(peer).into_axum_router().route(AddressBook::PATH, axum::routing::get(addresses));
         let routes =
             routes.layer(from_fn_with_state((self.gate.clone(), self.node.service.clone()), guard::check_peer));
-        Ok(serve(routes, listener, FOR_PEERS, self.end.clone()).boxed())
+        Ok(serve(routes, listener, FOR_PEERS, self.node.archive.stop.announced.clone()).boxed())
     }
 
     pub(super) fn http(&self, listener: Listener) -> ServeResult {

@@ -118,7 +118,11 @@ impl World {
         }
     }
 
-    async fn restore_from(&self, repository: &Repository, args: RestoreArgs<'_>) -> Result<RestoreOutcome, String> {
+    pub(super) async fn restore_from(
+        &self,
+        repository: &Repository,
+        args: RestoreArgs<'_>,
+    ) -> Result<RestoreOutcome, String> {
         let planned = ends("restore", plan(repository, args.target, args.timeline)).await?;
         let keys: Vec<_> = self.ledger.lock().writes.iter().map(|write| write.key.clone()).collect();
         let found = Arc::new(Mutex::new(BTreeSet::new()));

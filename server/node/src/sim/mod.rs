@@ -8,6 +8,7 @@
 mod bucket;
 mod clients;
 mod commands;
+mod exits;
 mod ledger;
 mod network;
 mod procedures;

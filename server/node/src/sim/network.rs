@@ -22,7 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::world::{LiveNode, World};
 use super::{ms, secs};
-use crate::host::{BackupProgress, IdentifyError, PeerClient, PeerIdentity, RepositoryOpener};
+use crate::host::{BackupProgress, IdentifyError, PeerClient, PeerIdentity, RepositoryOpener, StopAnswer, StopNotice};
 
 const LATENCY_MAX: Duration = ms(2);
 /// After this time without an answer, a connection is given up.
@@ -142,6 +142,14 @@ impl PeerClient for Network {
         let answer = timeout(longest, self.call(addr, async |to| PeerIdentity::of(&to.driver))).await;
         let Ok(Ok(identified)) = answer else { return Err(IdentifyError::Silent) };
         Ok(PeerIdentity { is_self: machine_at(addr) == self.from, ..identified })
+    }
+
+    async fn announce_stop(&self, addr: &str, notice: StopNotice) -> anyhow::Result<StopAnswer> {
+        let to = machine_at(addr);
+        anyhow::ensure!(self.cross(to).await, "no answer");
+        let LiveNode { node, driver } = self.world.machine(to).for_peers.clone().context("connection refused")?;
+        let answer = async move { node.archive.stop.answer(&driver, &node.service, notice).await };
+        self.world.process(to).spawn(answer).await.ok().context("connection reset")
     }
 
     async fn diagnose(&self, addr: &str) -> anyhow::Result<v1::DiagnoseResponse> {

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::bucket::Bucket;
 use super::clients::Load;
+use super::exits::OnlyCopy;
 use super::ledger::Ledger;
 use super::network::Network;
 use super::{ms, secs};
@@ -72,7 +73,13 @@ pub(super) struct Machine {
     /// How the newest process has ended by itself. An error stands for the exit code 1.
     pub(super) exit: Option<Result<(), String>>,
     live: Option<LiveNode>,
+    /// The node while its port for peers is open.
+    pub(super) for_peers: Option<LiveNode>,
     stop: CancellationToken,
+    /// When the newest process got its signal.
+    pub(super) signaled_at: Option<Duration>,
+    /// What the repository must have if the newest process has exited with 0.
+    pub(super) must_be_archived: Option<OnlyCopy>,
 }
 
 /// A node whose ports are open.
@@ -116,7 +123,10 @@ impl Machine {
             process,
             exit: None,
             live: None,
+            for_peers: None,
             stop,
+            signaled_at: None,
+            must_be_archived: None,
         }
     }
 }
@@ -139,7 +149,7 @@ impl World {
 
     /// Ends all processes. Returns a hash of each disk.
     pub(super) fn end(&self) -> Vec<u64> {
-        let all: Vec<_> = self.machines.lock().keys().copied().collect();
+        let all = self.numbers();
         all.iter().for_each(|n| self.end_process(*n));
         all.iter().map(|n| self.machine(*n).fs.hash()).collect()
     }
@@ -153,6 +163,10 @@ impl World {
 
     pub(super) fn machine(&self, n: u64) -> MappedMutexGuard<'_, Machine> {
         MutexGuard::map(self.machines.lock(), |all| all.entry(n).or_insert_with(Machine::new))
+    }
+
+    pub(super) fn numbers(&self) -> Vec<u64> {
+        self.machines.lock().keys().copied().collect()
     }
 
     pub(super) fn process(&self, n: u64) -> Arc<Process> {
@@ -219,6 +233,8 @@ impl World {
         let mut machine = self.machine(n);
         process.set_disk_latency(machine.disk_latency);
         (machine.process, machine.stop, machine.exit) = (Arc::clone(&process), stop.clone(), None);
+        machine.signaled_at = None;
+        machine.must_be_archived = None;
         process.spawn(async move {
             // By then, the tasks of the last process are dropped.
             sleep(ms(1) + sim::time_up_to(ms(50))).await;
@@ -266,12 +282,17 @@ impl World {
         };
         let live = LiveNode { node: running.node.clone(), driver: Arc::clone(&running.driver) };
         self.machine(n).live = Some(live.clone());
+        self.machine(n).for_peers = Some(live.clone());
         mainstay_tasks::spawn(Arc::clone(self).note_commits(Arc::clone(&live.driver)));
-        mainstay_tasks::spawn(Arc::clone(self).note_confirmations(live));
+        mainstay_tasks::spawn(Arc::clone(self).note_confirmations(live.clone()));
         let (world, end) = (Arc::clone(self), running.end.clone());
         let ports = mainstay_tasks::spawn(async move {
             end.cancelled().await;
             world.machine(n).live = None;
+            live.node.archive.stop.announced.cancelled().await;
+            let only_copy = world.only_copy(n, &live);
+            world.machine(n).must_be_archived = only_copy;
+            world.machine(n).for_peers = None;
         });
         let ended = running.run(stop, vec![ports], |_| ()).await;
         running.close(ended).await
@@ -294,16 +315,21 @@ impl World {
         machine.process.kill();
         machine.fs.fail_at_io(machine.fs.io_count() + 1, FaultKind::CrashBefore);
         machine.live = None;
+        machine.for_peers = None;
     }
 
-    /// Stops nodes in order, one after the other. Returns whether all have exited with 0.
-    pub(super) async fn stop(&self, nodes: &[u64]) -> bool {
+    /// Stops nodes in order, one after the other, and checks each exit code 0. Returns whether all have exited with 0.
+    pub(super) async fn stop(self: &Arc<Self>, nodes: &[u64]) -> bool {
         self.tell(format!("stop {nodes:?}"));
+        let mut checks = Vec::new();
         for n in nodes {
+            self.machine(*n).signaled_at = Some(sim::now());
             self.machine(*n).stop.cancel();
             let ended = self.within(STOP_TIMEOUT, || self.process(*n).is_killed().then_some(())).await;
             assert!(ended.is_some(), "progress: node {n} does not stop");
+            checks.push(self.check_exit(*n));
         }
+        futures::future::join_all(checks).await;
         nodes.iter().all(|n| self.machine(*n).exit == Some(Ok(())))
     }
 

@@ -160,15 +160,6 @@ impl<'a> ClaimTask<'a> {
         }
     }
 
-    /// Whether the old cluster is silent, and this node only waits to see the store work.
-    pub(in crate::archive) fn is_about_to_take_over(&self) -> bool {
-        match self.ownership.status.borrow().verdict {
-            Some(Verdict::Waiting(WaitReason::Decision(_))) => false,
-            Some(Verdict::Waiting(_)) => self.claimant.is_owner_silent(),
-            _ => false,
-        }
-    }
-
     /// Claims the repository for an epoch that this node has led, although it stops. Returns `None` if a later primary or another
     /// cluster is responsible for the archive.
     ///

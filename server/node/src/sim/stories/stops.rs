@@ -1,4 +1,4 @@
-//! If all nodes stop with the exit code 0, the repository has every acknowledged write.
+//! A node exits with 0 only if its disk can be deleted. `World::stop` checks that for each one.
 
 use futures::future::join_all;
 use mainstay_engine::Lsn;
@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::service::Ack::{Archived, Committed, Local};
 use crate::sim::bucket::FIRST;
-use crate::sim::commands::LATEST;
+use crate::sim::commands::{LATEST, RestoreArgs};
 use crate::sim::world::EAST;
 use crate::sim::{ms, pick, play, play_seeds, secs};
 
@@ -36,6 +36,64 @@ fn an_orderly_stop_archives_everything() {
         let stopped = join_all(nodes.chunks(pick(&[3, 3, 1])).map(|group| w.stop(group))).await;
         assert!(!stopped.contains(&false));
         w.stop_cluster(&nodes).await;
+    });
+}
+
+#[test]
+fn five_busy_nodes_stop_cleanly_in_any_order() {
+    play_seeds(12, async |w| {
+        let mut nodes = w.create(&[1, 2, 3, 4, 5], &[]).await;
+        w.set_load(&nodes, ms(20));
+        sleep(secs(3)).await;
+        nodes.rotate_left(sim::below(5) as usize);
+        let pause = pick(&[ms(0), ms(3), ms(200), secs(3)]);
+        let stop_in_turn = async |(place, n): (usize, &u64)| {
+            sleep(pause * place as u32).await;
+            w.stop(&[*n]).await
+        };
+        assert!(!join_all(nodes.iter().enumerate().map(stop_in_turn)).await.contains(&false));
+    });
+}
+
+#[test]
+fn a_replica_without_a_primary_fails_unless_its_writes_are_archived() {
+    for ack in [Archived, Committed] {
+        play(async |w| {
+            let nodes = w.create(&EAST, &[]).await;
+            w.kill(&nodes[2..]);
+            w.put(&nodes, ack).await;
+            w.kill(&nodes[..1]);
+            sleep(secs(3)).await;
+            assert_eq!(w.stop(&nodes[1..2]).await, ack == Archived);
+        });
+    }
+}
+
+#[test]
+fn a_stop_fails_if_the_repository_has_just_lost_what_a_restore_needs() {
+    for lost in ["manifest", "base", "sst"] {
+        play(async |w| {
+            w.create(&[1], &[]).await;
+            w.create_backup(1).await.unwrap();
+            sleep(secs(5)).await;
+            w.lose_objects(FIRST, "wal").await;
+            w.lose_objects(FIRST, lost).await;
+            w.put(&[1], Archived).await;
+            assert!(!w.stop(&[1]).await);
+        });
+    }
+}
+
+#[test]
+fn a_node_that_stops_just_after_its_start_checks_its_writes() {
+    play_seeds(8, async |w| {
+        w.create(&[1], &[]).await;
+        w.set_down(FIRST, true);
+        w.put(&[1], Committed).await;
+        w.kill(&[1]);
+        w.start(&[1]);
+        sleep(sim::time_up_to(ms(100))).await;
+        assert!(!w.stop(&[1]).await);
     });
 }
 
@@ -69,35 +127,41 @@ fn a_bucket_that_hangs_does_not_outlast_the_timeout_of_the_service() {
 }
 
 #[test]
-fn neither_a_trial_nor_an_idle_node_needs_the_bucket_to_stop() {
+fn neither_a_trial_nor_a_replica_of_a_running_primary_needs_the_bucket_to_stop() {
     play(async |w| {
-        w.create(&[1], &[]).await;
-        w.restore(4, LATEST).await;
-        w.set_down(FIRST, true);
+        let nodes = w.create(&EAST, &[]).await;
+        w.restore(4, RestoreArgs { new_cluster: true, ..LATEST }).await;
         w.start(&[4]);
         w.put(&[4], Committed).await;
-        sleep(secs(60)).await;
+        sleep(secs(5)).await;
+        w.set_down(FIRST, true);
+        w.put(&nodes, Committed).await;
         let began = sim::now();
-        assert!(w.stop(&[4, 1]).await && sim::now() < began + secs(20));
+        assert!(w.stop(&[4, nodes[1]]).await && sim::now() < began + secs(2));
     });
 }
 
 #[test]
-fn a_node_that_was_about_to_take_over_says_that_its_writes_are_not_archived() {
-    play(async |w| {
-        w.create(&[1], &[]).await;
-        w.kill(&[1]);
-        sleep(secs(70)).await;
-        w.restore(4, LATEST).await;
-        for writes in [false, true] {
-            w.start(&[4]);
-            sleep(secs(5)).await;
-            if writes {
-                w.put(&[4], Committed).await;
+fn a_restored_node_that_has_not_taken_over_says_that_its_writes_are_not_archived() {
+    for (silence, is_down) in [(secs(0), false), (secs(70), false), (secs(70), true)] {
+        play(async |w| {
+            w.create(&[1], &[]).await;
+            w.kill(&[1]);
+            sleep(silence).await;
+            w.restore(4, LATEST).await;
+            w.set_down(FIRST, is_down);
+            let fences = w.bucket(FIRST).names("owner").await;
+            for writes in [false, true] {
+                w.start(&[4]);
+                sleep(secs(5)).await;
+                if writes {
+                    w.put(&[4], Committed).await;
+                }
+                assert_eq!(w.stop(&[4]).await, !writes);
             }
-            assert_eq!(w.stop(&[4]).await, !writes);
-        }
-    });
+            assert_eq!(w.bucket(FIRST).names("owner").await, fences);
+        });
+    }
 }
 
 #[test]
