@@ -4,8 +4,9 @@
 //! write, which is normal after a crash, or damage.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use super::Finding;
+use super::{Finding, read_state, state_files};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::log::inspect::{
@@ -70,6 +71,23 @@ impl LogCheck {
     pub fn end(&self) -> Option<Position> {
         self.segments.last().map(|s| s.end)
     }
+}
+
+/// Verifies the log of a data directory against what its other files say about it. Damage to `EVIDENCE` is a finding, too.
+///
+/// # Errors
+/// As [`check_log`].
+pub fn check_log_in_directory(fs: &Arc<dyn Fs>, dir: &Path) -> Result<LogCheck> {
+    // Read the evidence before the log: the log of a running node may grow meanwhile.
+    let state = state_files(fs, dir)?;
+    let manifest = read_state(fs, dir);
+    let known = Known {
+        durable: state.evidence.map_or(Lsn::ZERO, |(durable, _)| durable),
+        base: manifest.ok().filter(|m| m.finding.is_none()).map(|m| m.state.flushed),
+    };
+    let mut check = check_log(&**fs, dir, known)?;
+    check.findings.extend(state.findings.into_iter().filter(|f| f.path.ends_with("EVIDENCE")));
+    Ok(check)
 }
 
 /// Verifies `dir/log` and `dir/diverged`.

@@ -8,7 +8,7 @@ mod log;
 mod state;
 mod tables;
 
-pub use log::{CheckedSegment, Known, LogCheck, check_log, check_segment};
+pub use log::{CheckedSegment, Known, LogCheck, check_log, check_log_in_directory, check_segment};
 pub use state::{ManifestCheck, StateFiles, check_manifest, read_state, state_files};
 pub use tables::{TablesCheck, check_table, check_tables};
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::Args;
 use mainstay_engine::batch::{Op, ops};
 use mainstay_engine::fs::Fs;
-use mainstay_engine::inspect::{self, CutTailFile, Known, LogCheck, LogFile, RecordFile, SegmentReader, SegmentState};
+use mainstay_engine::inspect::{self, CutTailFile, LogCheck, LogFile, RecordFile, SegmentReader, SegmentState};
 use mainstay_engine::record::{Kind, Record};
 use mainstay_engine::value::Value;
 use mainstay_engine::{Lsn, Position};
@@ -374,18 +374,7 @@ struct TornWrite {
 
 fn verify(format: OutputFormat, fs: &Arc<dyn Fs>, at: &PathKind) -> anyhow::Result<Exit> {
     let (path, check) = match at {
-        PathKind::Directory(dir) => {
-            // Read the evidence before the log: the log of a running node may grow meanwhile.
-            let state = inspect::state_files(fs, dir)?;
-            let manifest = inspect::read_state(fs, dir);
-            let known = Known {
-                durable: state.evidence.map_or(Lsn::ZERO, |(durable, _)| durable),
-                base: manifest.ok().filter(|m| m.finding.is_none()).map(|m| m.state.flushed),
-            };
-            let mut check = inspect::check_log(&**fs, dir, known)?;
-            check.findings.extend(state.findings.into_iter().filter(|f| f.path.ends_with("EVIDENCE")));
-            (dir, check)
-        }
+        PathKind::Directory(dir) => (dir, inspect::check_log_in_directory(fs, dir)?),
         PathKind::File(path) => match CutTailFile::read(&**fs, path)? {
             Some(tail) => {
                 let (records, finding) = tail.check(&**fs)?;

@@ -36,7 +36,7 @@ pub(crate) struct RepairOptions<'a> {
     pub(crate) dry_run: bool,
 }
 
-/// Checks all tables of `dir` and repairs the damaged ones. Tables without a good copy are in the report.
+/// Checks the tables, the manifest and the log of `dir`, and repairs the damaged tables. All remaining damage is in the report.
 ///
 /// # Errors
 /// Fails if `dir` is not a data directory or is in use, if the given copy is invalid, or on an I/O error.
@@ -60,14 +60,14 @@ pub(crate) async fn repair(
     let only = options.table.or(given);
     let checking = Arc::clone(&env.fs);
     let at = dir.to_owned();
-    let checked = spawn_blocking(move || inspect::check_tables(&checking, &at)).await??;
+    let findings = spawn_blocking(move || find_damage(&checking, &at)).await??;
     let files: Vec<TableFile> = match inspect::read_state(&env.fs, dir) {
         Ok(view) => view.state.tables.iter().map(|t| t.file).collect(),
         Err(_) => Vec::new(),
     };
     let mut tables = BTreeMap::new();
     let mut other = Vec::new();
-    for finding in checked.findings {
+    for finding in findings {
         match file_of(&finding, &files) {
             Some(file) => drop(tables.entry(file.id).or_insert((file, finding))),
             None => other.push(finding.to_string()),
@@ -102,6 +102,15 @@ pub(crate) async fn repair(
     });
     let node = NodeDamage { node: None, addr: dir.display().to_string(), read: None, tables: rows, other, next };
     Ok(DamageReport { ok: !left, nodes: vec![node], silent: Vec::new() })
+}
+
+fn find_damage(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Vec<Finding>, Error> {
+    let mut findings = inspect::check_tables(fs, dir)?.findings;
+    let log = inspect::check_log_in_directory(fs, dir)?;
+    // The node does not need its files of lost writes, so their damage is no reason to replace its data.
+    let is_of_lost_writes = |finding: &Finding| log.tails.iter().any(|(tail, _)| tail.path == finding.path);
+    findings.extend(log.findings.iter().filter(|finding| !is_of_lost_writes(finding)).cloned());
+    Ok(findings)
 }
 
 fn file_of(finding: &Finding, files: &[TableFile]) -> Option<TableFile> {

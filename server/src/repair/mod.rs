@@ -65,7 +65,8 @@ checks it before it replaces the table, and keeps running.
 Without a good copy, nothing is changed, and the exit code is 1. In a cluster, the node then fetches all data
 from another node by itself. For a single node, run `mainstay restore --to-latest` with a new directory.
 
-A node knows only about damage that it has encountered. `mainstay scrub` checks all files.")]
+A node knows only about damage that it has encountered. `mainstay scrub` checks all files.
+With --data, the command checks the tables, the manifest and the log itself. Only tables can be repaired.")]
 pub struct RepairArgs {
     /// Client address of the node to repair; default: all endpoints
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "data")]
@@ -214,6 +215,9 @@ impl NodeDamage {
             }
         }
         out += &match (self.tables.len(), self.other.len()) {
+            (0, 0) if self.node.is_none() => {
+                "no damage in the tables, the manifest and the log; the other files were not checked".to_owned()
+            }
             (0, 0) => "no damage known".to_owned(),
             (t, 0) => format!("damaged tables: {t}"),
             (t, l) => format!("damaged tables: {t}, other damaged files: {l}"),

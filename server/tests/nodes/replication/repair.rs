@@ -376,6 +376,27 @@ fn a_node_that_does_not_start_can_be_repaired() {
     assert_same(&records, &export(&at, &[]));
 }
 
+#[test]
+fn the_repair_of_a_stopped_node_finds_damage_to_its_log() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    node.start();
+    for n in 0..20 {
+        succeed(&["put", &format!("k{n}"), "value", "--endpoints", &node.client]);
+    }
+    node.kill();
+    let data = node.data.to_str().unwrap();
+    let intact = succeed(&["repair", "--data", data]);
+    // The first records follow the header of the segment.
+    let segment = node.data.join("log/0000000000000001.log");
+    flip(&segment, 4096 + 200);
+    check_refusal(&node.command().output().unwrap(), "a start", 1, &["corruption in"]);
+    let found = json(&["repair", "--data", data, "--dry-run"], &[4]);
+    assert!(only(&found)["other"][0].as_str().unwrap().contains(segment.to_str().unwrap()), "{found}");
+    check_refusal(&mainstay(&["repair", "--data", data]), "a damaged log", 1, &["1 other file", "restore"]);
+    assert!(intact.contains("no damage in the tables, the manifest and the log"), "{intact}");
+}
+
 /// Three nodes without a repository, and the data written to them.
 struct Three {
     cluster: Cluster,
