@@ -18,6 +18,8 @@ use crate::support::{
     BINARY, Cluster, PATIENCE, Scratch, TestNode, check_refusal, free_port, json, mainstay, succeed, until,
 };
 
+const UNPREPARED: &[&str] = &["--reset-revisions"];
+
 struct Api(Channel);
 
 impl Api {
@@ -62,10 +64,12 @@ struct Import {
 }
 
 impl Import {
-    async fn start(scratch: &Scratch, from: &str, cluster: &Cluster) -> Self {
+    async fn start(scratch: &Scratch, from: &str, cluster: &Cluster, flags: &[&str]) -> Self {
         let log = scratch.join("import.log");
         let mut command = tokio::process::Command::new(BINARY);
-        command.args(["import", "--from", &from.replace("http:", "etcd:"), "-o", "json", "--timeout", "60s"]);
+        command
+            .args(["import", "--from", &from.replace("http:", "etcd:"), "-o", "json", "--timeout", "60s"])
+            .args(flags);
         command.args(["--endpoints", &cluster.endpoint_list()]).kill_on_drop(true);
         let child = command.stdout(Stdio::piped()).stderr(std::fs::File::create(&log).unwrap()).spawn().unwrap();
         let import = Self { child, log };
@@ -114,7 +118,7 @@ async fn a_prepared_cluster_continues_etcd_even_if_its_primary_dies() {
     cluster.start();
     let primary = cluster.settled().await.node_id;
 
-    let import = Import::start(&scratch, &etcd.url, &cluster).await;
+    let import = Import::start(&scratch, &etcd.url, &cluster, &[]).await;
     cluster.node(primary).kill();
     old.delete("k/1").await;
     LeaseClient::new(old.0.clone()).lease_revoke(LeaseRevokeRequest { id: 0xb }).await.unwrap();
@@ -153,7 +157,7 @@ async fn changes_that_etcd_compacts_during_an_outage_are_not_lost() {
     }
     let cluster = cluster(&scratch, 1);
     let proxy = Proxy::start(etcd.url.trim_start_matches("http://"));
-    let import = Import::start(&scratch, &proxy.addr, &cluster).await;
+    let import = Import::start(&scratch, &proxy.addr, &cluster, UNPREPARED).await;
     proxy.set(Fault::Reset);
     import.says("trying again").await;
     old.put("c", "2", 0).await;
@@ -181,7 +185,7 @@ async fn keys_return_if_their_lease_ended_while_the_import_was_suspended() {
     });
     let _owner = LeaseClient::new(old.0.clone()).lease_keep_alive(renewals).await.unwrap();
     old.put("service", "up", 7).await;
-    let import = Import::start(&scratch, &etcd.url, &cluster).await;
+    let import = Import::start(&scratch, &etcd.url, &cluster, UNPREPARED).await;
     import.signal("-STOP");
     until("the copy of the lease to end", || new.all(), Vec::is_empty).await;
     import.signal("-CONT");
@@ -220,7 +224,13 @@ async fn an_etcd_with_tls_and_users_replaces_the_keys() {
     ];
     let import = |flags: &[String], password: &str| {
         let args = ["import", "--from", &from, "--once", "--replace", "--endpoints", &endpoints, "--timeout", "60s"];
-        Command::new(BINARY).args(args).args(flags).env("MAINSTAY_ETCD_PASSWORD", password).output().unwrap()
+        Command::new(BINARY)
+            .args(args)
+            .args(UNPREPARED)
+            .args(flags)
+            .env("MAINSTAY_ETCD_PASSWORD", password)
+            .output()
+            .unwrap()
     };
     check_refusal(&import(&[], ""), "no TLS", 8, &["--from-ca"]);
     check_refusal(&import(&flags[..1], ""), "no certificate", 8, &["--from-cert"]);
@@ -299,6 +309,28 @@ async fn a_cluster_does_not_import_itself() {
     check_refusal(&out, "its own etcd port", 1, &["the same cluster"]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_was_not_prepared_is_refused_unless_no_client_keeps_revisions() {
+    let old = Scratch::new();
+    let new = Scratch::new();
+    let source = cluster(&old, 1);
+    let target = cluster(&new, 1);
+    Api(channel(&source.nodes[0])).put("k", "v", 0).await;
+    let from = url(&source.nodes[0]);
+    let node = &target.nodes[0];
+    let import = ["import", "--from", &from, "--once"];
+    let advice = ["not prepared", "--prepare", "--reset-revisions"];
+    check_refusal(&node.run(&import), "a new cluster", 1, &advice);
+    // A small lead is no protection, because etcd can overtake it during the import.
+    for _ in 0..20 {
+        target.client().delete("other").await.unwrap();
+    }
+    check_refusal(&node.run(&import), "a cluster that is a little ahead", 1, &advice);
+    assert_eq!(node.run(&["scan"]).stdout, b"");
+    succeed(&[&import[..], UNPREPARED, &["--endpoints", &node.client]].concat());
+    assert_eq!(node.run(&["scan"]).stdout, b"k\tv\n");
+}
+
 #[test]
 #[ignore = "needs etcd 3.5"]
 fn the_backups_of_a_prepared_cluster_are_complete() {
@@ -317,7 +349,7 @@ async fn an_import_from_mainstay_ends_although_the_last_record_is_a_lease() {
     let (old, new) = (Scratch::new(), Scratch::new());
     let (source, target) = (cluster(&old, 1), cluster(&new, 1));
     let api = Api(channel(&source.nodes[0]));
-    let mut import = Import::start(&new, &url(&source.nodes[0]), &target).await;
+    let mut import = Import::start(&new, &url(&source.nodes[0]), &target, UNPREPARED).await;
     api.put("k", "v", 0).await;
     api.grant(7, 600).await;
     let pid = import.child.id().unwrap().to_string();

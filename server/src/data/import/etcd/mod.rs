@@ -15,6 +15,7 @@ use anyhow::Context;
 use clap::Args;
 use mainstay_backup::RateLimiter;
 use mainstay_client::{Client, Scan};
+use mainstay_engine::limits::TIMELINE_LSN_JUMP;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::counted;
 use serde::Serialize;
@@ -29,8 +30,9 @@ use mirror::Mirror;
 use source::{EtcdSource, SourceArgs};
 use target::ImportTarget;
 
-const RESTART: &str = "the revisions of this cluster are not above those of etcd. Restart every program that remembers a \
-                       revision when you switch, or move to a new cluster from `mainstay import --from … --prepare DIR`";
+/// Minimum lead of the cluster's LSNs over the revisions of etcd, which keep growing during the import. A prepared cluster starts
+/// with twice as much.
+const REVISION_LEAD_MIN: u64 = TIMELINE_LSN_JUMP / 2;
 
 /// The options of an import from etcd.
 #[derive(Debug, Args)]
@@ -39,7 +41,7 @@ pub(super) struct EtcdArgs {
     #[command(flatten)]
     source: SourceArgs,
     /// Only create the data directory of a new cluster whose revisions are above those of etcd
-    #[arg(long, value_name = "DIR", conflicts_with_all = ["file", "once", "replace"])]
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["file", "once", "replace", "reset_revisions"])]
     prepare: Option<PathBuf>,
     /// Exit after the copy instead of following the changes
     #[arg(long, conflicts_with = "file")]
@@ -47,6 +49,9 @@ pub(super) struct EtcdArgs {
     /// Accept a cluster that has keys, and delete those that etcd does not have
     #[arg(long, conflicts_with = "file")]
     replace: bool,
+    /// Accept a cluster that was not prepared; safe only if no client keeps a revision of etcd
+    #[arg(long, conflicts_with = "file")]
+    reset_revisions: bool,
 }
 
 #[derive(Serialize)]
@@ -81,8 +86,8 @@ pub(super) async fn run(
         check_empty(&client).await?;
     }
     let first_lsn = client.lsn_at(0).await?;
-    if first_lsn <= revision {
-        output::eprint(format!("warning: {RESTART}"));
+    if !args.reset_revisions {
+        check_prepared(first_lsn, revision)?;
     }
     let finish = CancellationToken::new();
     if args.once {
@@ -110,6 +115,9 @@ pub(super) async fn run(
         degraded: mirror.target.last.degraded,
     };
     output::print(global.output, &summary, || text(&summary))?;
+    if !args.reset_revisions && !summary.revisions_continue {
+        return Err(not_prepared().into());
+    }
     Ok(if summary.later_revisions > 0 || summary.degraded { Exit::Warnings } else { Exit::Ok })
 }
 
@@ -132,6 +140,19 @@ async fn check_empty(client: &Client) -> anyhow::Result<()> {
     let next =
         "if no program uses them, add --replace; it overwrites them, and deletes all keys that etcd does not have";
     Err(Hint { what: "the cluster has keys already".to_owned(), next: next.to_owned(), exit: Exit::Failed }.into())
+}
+
+/// Rejects a cluster whose revisions do not continue those of etcd.
+fn check_prepared(first_lsn: u64, revision: u64) -> Result<(), Hint> {
+    if first_lsn.saturating_sub(revision) >= REVISION_LEAD_MIN { Ok(()) } else { Err(not_prepared()) }
+}
+
+fn not_prepared() -> Hint {
+    let what =
+        "this cluster was not prepared for this etcd, so a watch that resumes at a revision of etcd would miss changes";
+    let next = "start a new cluster from `mainstay import --from … --prepare DIR`; if no client keeps a revision, or you \
+                restart all that do, add --reset-revisions instead";
+    Hint { what: what.to_owned(), next: next.to_owned(), exit: Exit::Failed }
 }
 
 /// Asks the import to finish at the first signal. Returns at a signal that arrives while it is finishing.
@@ -166,6 +187,5 @@ fn text(summary: &Summary) -> String {
         ));
     }
     lines.extend(summary.degraded.then(|| "warning: the cluster is degraded".to_owned()));
-    lines.extend((!summary.revisions_continue).then(|| format!("warning: {RESTART}")));
     lines.join("\n")
 }
