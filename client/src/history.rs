@@ -1,4 +1,4 @@
-//! Reads of the past: which changes a key had, and which LSN belongs to a time.
+//! Reads of the past: which changes a key had, and which LSN belongs to a time. Also reads the time of the cluster.
 
 use std::time::SystemTime;
 
@@ -108,6 +108,23 @@ impl Client {
             Ok(period.side.convert(client.lsn_here_at(time_us, end).await?))
         }))
         .await
+    }
+
+    /// Returns the time of the cluster, which decides when keys expire, in microseconds since the Unix epoch. It can differ from the
+    /// clock of this machine. Returns `None` if the release of the primary is older than 0.9.0.
+    ///
+    /// # Errors
+    /// The same as [`Client::get`].
+    pub async fn cluster_time_us(&self) -> Result<Option<u64>> {
+        let end = self.end();
+        let Some(fallback) = self.fallback() else { return self.time_here(end).await };
+        Box::pin(fallback.repeat(end, |client, _| client.time_here(end))).await
+    }
+
+    async fn time_here(&self, end: Instant) -> Result<Option<u64>> {
+        let call = |a: Attempt| async move { a.kv().get(a.request(GetRequest::default())).await };
+        let time_us = self.at_primary_until(CallKind::Read, end, call).await?.into_inner().time_us;
+        Ok((time_us != 0).then_some(time_us))
     }
 
     async fn lsn_here_at(&self, time_us: u64, end: Instant) -> Result<u64> {

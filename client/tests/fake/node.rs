@@ -247,7 +247,7 @@ impl Kv for FakeApi {
             std::future::pending::<()>().await;
         }
         let found = r.keys.into_iter().map(|key| v1::KeyValue { key, ..Default::default() }).collect();
-        Ok(Response::new(v1::GetResponse { found, lsn: 1, epoch: 1, age_ms: Some(7) }))
+        Ok(Response::new(v1::GetResponse { found, lsn: 1, epoch: 1, age_ms: Some(7), time_us: 0 }))
     }
 
     /// Sends three pages with two entries each. With `Act::Hang`, the stream breaks before the third page.

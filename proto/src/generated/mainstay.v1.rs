@@ -326,6 +326,10 @@ pub struct GetResponse {
     /// node cannot prove any bound.
     #[prost(uint64, optional, tag = "4")]
     pub age_ms: ::core::option::Option<u64>,
+    /// The time of the cluster, which decides when keys expire, in microseconds since the Unix epoch. Only the call `Get` sets it, and
+    /// only for a request without keys. 0 if the release of the node is older than 0.9.0.
+    #[prost(uint64, tag = "5")]
+    pub time_us: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {

@@ -184,7 +184,8 @@ pub(super) fn age(service: &Service, at: ReadOptions) -> Option<Duration> {
 pub(super) fn found(entries: Vec<Entry>, lsn: Lsn, epoch: Epoch, age: Option<Duration>) -> v1::GetResponse {
     // Round up, because this is an upper bound.
     let age_ms = age.map(|a| u64::try_from(a.as_micros().div_ceil(1000)).unwrap_or(u64::MAX));
-    v1::GetResponse { found: entries.into_iter().map(key_value).collect(), lsn: lsn.0, epoch: epoch.0, age_ms }
+    let found = entries.into_iter().map(key_value).collect();
+    v1::GetResponse { found, lsn: lsn.0, epoch: epoch.0, age_ms, time_us: 0 }
 }
 
 fn key_value(e: Entry) -> v1::KeyValue {
@@ -286,7 +287,9 @@ impl Kv for KvApi {
         let at = get_at(&r).map_err(status)?;
         let age = age(&self.service, at);
         let (entries, lsn, epoch) = self.service.get_for(caller.request_sender(), &r.keys, at).await.map_err(status)?;
-        Ok(Response::new(found(entries, lsn, epoch, age)))
+        // Reading the clock takes a lock, which reads of keys do not need.
+        let time_us = if r.keys.is_empty() { self.service.now().0 } else { 0 };
+        Ok(Response::new(v1::GetResponse { time_us, ..found(entries, lsn, epoch, age) }))
     }
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Answer<Self::ScanStream> {

@@ -261,16 +261,18 @@ class KeyValue(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., version: _Optional[int] = ..., expiry_us: _Optional[int] = ..., lease: _Optional[int] = ..., metadata: _Optional[bytes] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("found", "lsn", "epoch", "age_ms")
+    __slots__ = ("found", "lsn", "epoch", "age_ms", "time_us")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     LSN_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    TIME_US_FIELD_NUMBER: _ClassVar[int]
     found: _containers.RepeatedCompositeFieldContainer[KeyValue]
     lsn: int
     epoch: int
     age_ms: int
-    def __init__(self, found: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., lsn: _Optional[int] = ..., epoch: _Optional[int] = ..., age_ms: _Optional[int] = ...) -> None: ...
+    time_us: int
+    def __init__(self, found: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., lsn: _Optional[int] = ..., epoch: _Optional[int] = ..., age_ms: _Optional[int] = ..., time_us: _Optional[int] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
     __slots__ = ("start", "end", "limit", "reverse", "keys_only", "consistency", "at_lsn", "max_lag_ms", "settled")
