@@ -1,6 +1,7 @@
 //! Commands that read and write keys.
 
 mod bulk;
+mod clock;
 pub(super) mod delete;
 pub(super) mod du;
 pub(super) mod export;

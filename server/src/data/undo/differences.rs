@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use mainstay_client::{Client, Condition, Consistency, Entry, History, Metadata, ReadOptions, Write};
-use mainstay_status::format::time;
 
+use crate::data::clock::ClusterClock;
 use crate::data::long_scan::LongScan;
 
 /// Maximum size of a write, in keys and in bytes.
@@ -49,7 +49,13 @@ impl MomentPair {
         Self { kind: IntervalKind::WriteWithoutLog, ..Self::around(vec![range], lsn, 0) }
     }
 
-    /// Compares the entries of a key at both moments.
+    /// Whether a key has the same value, metadata and expiry at both moments.
+    fn is_same(&self, (old, of_old): &StoredEntry, (new, of_new): &StoredEntry) -> bool {
+        let tolerance = if self.kind == IntervalKind::Everything { EXPIRY_TOLERANCE_US } else { 0 };
+        old.value == new.value && of_old == of_new && old.expiry_us.abs_diff(new.expiry_us) <= tolerance
+    }
+
+    /// Returns what is left to do for a key whose entries differ.
     fn compare(
         &self,
         key: Vec<u8>,
@@ -57,10 +63,6 @@ impl MomentPair {
         new: Option<StoredEntry>,
         now_us: u64,
     ) -> Option<Difference> {
-        let tolerance = if self.kind == IntervalKind::Everything { EXPIRY_TOLERANCE_US } else { 0 };
-        let is_same = old.as_ref().zip(new.as_ref()).is_some_and(|((a, of_a), (b, of_b))| {
-            a.value == b.value && of_a == of_b && a.expiry_us.abs_diff(b.expiry_us) <= tolerance
-        });
         let has_expired = |at_us| old.as_ref().is_some_and(|(e, _)| (1..=at_us).contains(&e.expiry_us));
         let is_reported = match self.kind {
             IntervalKind::Everything => false,
@@ -71,7 +73,7 @@ impl MomentPair {
         let (version, expiry_us) = new.map_or((None, 0), |(e, _)| (Some(e.version), e.expiry_us));
         let mut found = Difference { key, old, lsn: self.new, version, expiry_us, has_changed_later: false };
         found.note_expiry(now_us);
-        (!is_same && (is_reported || !found.has_ended())).then_some(found)
+        (is_reported || !found.has_ended()).then_some(found)
     }
 }
 
@@ -105,15 +107,20 @@ impl Difference {
         self.has_expired_at(now_us) && self.version.take().is_some()
     }
 
+    /// Whether the old or the new value has an expiry.
+    pub(super) fn has_expiry(&self) -> bool {
+        self.expiry_us != 0 || self.old.as_ref().is_some_and(|(e, _)| e.expiry_us != 0)
+    }
+
     /// Adds the operation that brings the old value back, unless the key has changed.
-    pub(super) fn add_to(&self, write: Write) -> Write {
+    pub(super) fn add_to(&self, write: Write, now_us: u64) -> Write {
         let key = &self.key[..];
         let write =
             write.condition(self.version.map_or_else(|| Condition::absent(key), |v| Condition::version(key, v)));
         match &self.old {
             None => write.delete(key),
             Some((e, metadata)) => {
-                let left = Duration::from_micros(e.expiry_us.saturating_sub(time::now_us()).max(1));
+                let left = Duration::from_micros(e.expiry_us.saturating_sub(now_us).max(1));
                 write.rewrite(key, &e.value[..], (e.expiry_us != 0).then_some(left), metadata)
             }
         }
@@ -127,19 +134,20 @@ impl Difference {
 /// The differences of all steps, each in key order.
 pub(super) struct DifferenceScan<'a> {
     client: &'a Client,
+    clock: &'a ClusterClock,
     ranges: Box<dyn Iterator<Item = (&'a MomentPair, &'a KeyRange)> + Send + 'a>,
     scans: Option<(&'a MomentPair, Scans)>,
     found: VecDeque<Difference>,
 }
 
 impl<'a> DifferenceScan<'a> {
-    pub(super) fn new(client: &'a Client, steps: &'a [MomentPair]) -> Self {
+    pub(super) fn new(client: &'a Client, clock: &'a ClusterClock, steps: &'a [MomentPair]) -> Self {
         let ranges =
             Box::new(steps.iter().flat_map(|moments| moments.ranges.iter().map(move |range| (moments, range))));
-        Self { client, ranges, scans: None, found: VecDeque::new() }
+        Self { client, clock, ranges, scans: None, found: VecDeque::new() }
     }
 
-    pub(super) async fn next(&mut self) -> mainstay_client::Result<Option<Difference>> {
+    pub(super) async fn next(&mut self) -> anyhow::Result<Option<Difference>> {
         while self.found.is_empty() {
             let Some(&mut (moments, ref mut scans)) = self.scans.as_mut() else {
                 let Some((moments, range)) = self.ranges.next() else { return Ok(None) };
@@ -148,7 +156,7 @@ impl<'a> DifferenceScan<'a> {
             };
             let (mut found, mut bytes) = (Vec::new(), 0);
             while found.len() < WRITE_KEYS && bytes < WRITE_BYTES {
-                let Some(difference) = scans.next(moments).await? else {
+                let Some(difference) = scans.next(moments, self.clock).await? else {
                     self.scans = None;
                     break;
                 };
@@ -209,7 +217,7 @@ impl Scans {
         Ok(Self { old, new, next })
     }
 
-    async fn next(&mut self, moments: &MomentPair) -> mainstay_client::Result<Option<Difference>> {
+    async fn next(&mut self, moments: &MomentPair, clock: &ClusterClock) -> anyhow::Result<Option<Difference>> {
         loop {
             let key = match &self.next {
                 (None, None) => return Ok(None),
@@ -224,7 +232,12 @@ impl Scans {
             if self.next.1.as_ref().is_some_and(|(e, _)| e.key == key) {
                 new = std::mem::replace(&mut self.next.1, self.new.next().await?);
             }
-            if let Some(difference) = moments.compare(key, old, new, time::now_us()) {
+            if old.as_ref().zip(new.as_ref()).is_some_and(|(old, new)| moments.is_same(old, new)) {
+                continue;
+            }
+            let has_expiry = old.iter().chain(&new).any(|(e, _)| e.expiry_us != 0);
+            let now_us = clock.now_us_if(has_expiry).await?;
+            if let Some(difference) = moments.compare(key, old, new, now_us) {
                 return Ok(Some(difference));
             }
         }

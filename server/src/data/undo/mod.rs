@@ -21,6 +21,7 @@ use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time::{self, Moment};
 use serde::Serialize;
 
+use super::clock::ClusterClock;
 use super::keys::{KeySelection, KeysArgs};
 use crate::failure::Hint;
 use crate::notation::{JsonValue, Notation};
@@ -169,7 +170,8 @@ async fn undo(global: &GlobalArgs, args: &UndoArgs, client: &Client) -> anyhow::
     };
     let kind = written.steps.first().map(|step| step.kind);
     let covered = matches!(kind, Some(IntervalKind::Write(_))).then(|| CoveredKeys::after(&written, &prefix));
-    let mut revert = RevertPlan { client, steps: &written.steps, covered, notation: args.notation };
+    let clock = ClusterClock::new(client.clone());
+    let mut revert = RevertPlan { client, clock: &clock, steps: &written.steps, covered, notation: args.notation };
     let planned = preview(global, args, &mut revert).await?;
     let mut warnings = Vec::new();
     let series = match revert.covered.as_ref().and_then(|covered| covered.last_part) {
@@ -206,7 +208,7 @@ pub(super) fn series_command(first: u64, last: u64, keys: Option<KeySelection<'_
 async fn preview(global: &GlobalArgs, args: &UndoArgs, revert: &mut RevertPlan<'_>) -> anyhow::Result<UndoReport> {
     let mut planned = revert.new_report();
     let mut out = output::stdout();
-    let mut differences = DifferenceScan::new(revert.client, revert.steps);
+    let mut differences = DifferenceScan::new(revert.client, revert.clock, revert.steps);
     revert.catch_up().await?;
     while let Some(mut difference) = differences.next().await? {
         revert.mark(&mut difference);

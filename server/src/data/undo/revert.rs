@@ -1,13 +1,14 @@
 //! Writes the old values back, and names each key that it leaves alone.
 
+use anyhow::Context;
 use mainstay_client::{Client, Write};
 use mainstay_status::format::plural::counted;
-use mainstay_status::format::time;
 use serde::Serialize;
 
 use super::covered::CoveredKeys;
 use super::differences::{Difference, DifferenceScan, MomentPair, WRITE_BYTES, WRITE_KEYS};
 use crate::data::bulk::BulkWriter;
+use crate::data::clock::ClusterClock;
 use crate::data::put::AckLevel;
 use crate::notation::Notation;
 use crate::output;
@@ -48,6 +49,7 @@ impl UndoReport {
 
 pub(super) struct RevertPlan<'a> {
     pub(super) client: &'a Client,
+    pub(super) clock: &'a ClusterClock,
     /// The moments to compare, newest first.
     pub(super) steps: &'a [MomentPair],
     pub(super) covered: Option<CoveredKeys>,
@@ -82,7 +84,7 @@ impl RevertPlan<'_> {
 
     pub(super) async fn write_back(&mut self) -> anyhow::Result<UndoReport> {
         let mut done = self.new_report();
-        let mut differences = DifferenceScan::new(self.client, self.steps);
+        let mut differences = DifferenceScan::new(self.client, self.clock, self.steps);
         let bulk = BulkWriter::new(self.client.clone(), AckLevel::Committed);
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(difference) = differences.next().await? {
@@ -119,7 +121,10 @@ impl RevertPlan<'_> {
             if batch.is_empty() {
                 return Ok(());
             }
-            let error = match bulk.write(batch.iter().fold(Write::new(), |write, next| next.add_to(write))).await {
+            let has_expiry = batch.iter().any(Difference::has_expiry);
+            let now_us = self.clock.now_us_if(has_expiry).await.with_context(|| stopped(done))?;
+            let write = batch.iter().fold(Write::new(), |write, next| next.add_to(write, now_us));
+            let error = match bulk.write(write).await {
                 Ok((written, skipped)) => {
                     done.lsn = written.lsn;
                     self.count_written(&batch, &skipped, done);
@@ -130,7 +135,8 @@ impl RevertPlan<'_> {
             let Some(changed) = error.current().and_then(|current| batch.get_mut(current.condition)) else {
                 return Err(anyhow::Error::new(error).context(stopped(done)));
             };
-            changed.has_changed_later = !changed.note_expiry(time::now_us());
+            let now_us = self.clock.now_us_if(has_expiry).await.with_context(|| stopped(done))?;
+            changed.has_changed_later = !changed.note_expiry(now_us);
         }
     }
 
