@@ -1,23 +1,30 @@
 //! Marks the output of a command that has failed to print all keys. In a pipe, `import` cannot see the exit code of its source.
 
-use std::io::Write;
+mod writer;
+
 use std::time::Duration;
 
 use clap::CommandFactory;
 use mainstay_node::codes::Exit;
 use mainstay_tasks::spawn_blocking;
+use serde_json::json;
 use signal_hook::consts::SIGHUP;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::Cli;
-use crate::data::import::INCOMPLETE;
 use crate::system::heeds;
+pub(crate) use writer::RecordOutput;
 
 /// Maximum wait for the reader of the output after a failure.
 const MARK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for the reader of the output after SIGTERM or SIGHUP.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Whether a line is the one that [`mark_output`] prints.
+pub(crate) fn is_mark(line: &str) -> bool {
+    line.starts_with(r#"{"error":"#)
+}
 
 /// Whether a command line that cannot be parsed was meant to print keys for an import.
 pub(crate) fn prints_keys(args: &[String]) -> bool {
@@ -27,10 +34,15 @@ pub(crate) fn prints_keys(args: &[String]) -> bool {
         || args.iter().find_map(|arg| cli.find_subcommand(arg)).is_some_and(|command| command.get_name() == "export")
 }
 
-/// Ends the output with the line that every import rejects.
+/// Ends the output with a line that every import rejects, because no release knows its field.
 pub(crate) fn mark_output() {
+    let print = || {
+        let mut out = RecordOutput::open()?;
+        out.print(&json!({ "error": "the command has failed, so this output is incomplete" }))?;
+        out.finish()
+    };
     // The reader may be gone.
-    let _ = writeln!(std::io::stdout(), "{INCOMPLETE}");
+    let _ = print();
 }
 
 /// Marks the output as incomplete. Gives up if the reader stalls, or if the user presses Ctrl-C once more.

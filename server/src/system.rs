@@ -8,6 +8,9 @@ use anyhow::{Context, ensure};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getpgid, getpgrp, getppid, getrlimit, setrlimit};
 use signal_hook::consts::SIGHUP;
 
+/// The largest write that a pipe takes completely or not at all. POSIX guarantees 512 bytes.
+pub(crate) const PIPE_BUF: usize = if cfg!(target_os = "linux") { 4096 } else { 512 };
+
 /// Raises the soft limit of open files as far as the system allows. The usual one of 1024 or 256 is too low, because every table
 /// and every connection needs an open file. If this fails, the process keeps the limit that it has.
 pub fn raise_open_files() {

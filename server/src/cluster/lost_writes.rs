@@ -1,6 +1,5 @@
 //! `mainstay cluster lost-writes`: writes that nodes had and the cluster continued without.
 
-use std::io::Write;
 use std::path::Path;
 
 use clap::Args;
@@ -17,6 +16,7 @@ use serde::Serialize;
 use crate::data::export::Line;
 use crate::data::import::LostWrite;
 use crate::failure::{Hint, usage};
+use crate::incomplete::RecordOutput;
 use crate::observe::status::ask;
 use crate::{GlobalArgs, connect, output};
 
@@ -268,7 +268,7 @@ async fn export(client: &Client, report: &Report) -> anyhow::Result<bool> {
             }
         }
     }
-    let mut out = output::stdout();
+    let mut out = RecordOutput::open()?;
     let mut writes = 0u64;
     while let Some(first) = sources.iter().filter_map(Source::position).min() {
         let mut found = Vec::new();
@@ -282,7 +282,7 @@ async fn export(client: &Client, report: &Report) -> anyhow::Result<bool> {
             writes += 1;
         }
     }
-    out.flush()?;
+    out.finish()?;
     output::eprint(format!("exported {}", counted(writes, "lost write")));
     Ok(is_whole)
 }
@@ -291,7 +291,7 @@ fn operations(write: &WatchEvent) -> impl Iterator<Item = &Op> {
     write.operations.iter().filter_map(|operation| operation.op.as_ref())
 }
 
-fn print_write(out: &mut impl Write, write: &WatchEvent, file: &LostWritesFile) -> std::io::Result<()> {
+fn print_write(out: &mut RecordOutput, write: &WatchEvent, file: &LostWritesFile) -> std::io::Result<()> {
     let lost = LostWrite {
         cluster: file.cluster.clone(),
         epoch: write.epoch,
@@ -314,7 +314,7 @@ fn print_write(out: &mut impl Write, write: &WatchEvent, file: &LostWritesFile) 
             // The log has the result of an increment, as a put.
             Op::Increment(_) => continue,
         };
-        line.of_lost(&lost).write(out)?;
+        out.print(&line.of_lost(&lost))?;
     }
     Ok(())
 }

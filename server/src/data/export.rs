@@ -1,8 +1,6 @@
 //! `mainstay export`: prints keys and values as JSON Lines, in the format that `import` reads. Only
 //! records go to stdout; progress goes to stderr.
 
-use std::io::Write;
-
 use clap::Args;
 use mainstay_client::Metadata;
 use mainstay_node::codes::Exit;
@@ -16,6 +14,7 @@ use super::get::ReadArgs;
 use super::import::LostWrite;
 use super::keys::PrefixArgs;
 use super::long_scan::LongScan;
+use crate::incomplete::RecordOutput;
 use crate::progress::Progress;
 use crate::{GlobalArgs, connect, output};
 
@@ -100,11 +99,6 @@ impl<'a> Line<'a> {
     pub(crate) fn of_lost(self, write: &'a LostWrite) -> Self {
         Self { lost: Some(write), ..self }
     }
-
-    pub(crate) fn write(&self, out: &mut impl Write) -> std::io::Result<()> {
-        serde_json::to_writer(&mut *out, self)?;
-        out.write_all(b"\n")
-    }
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result<Exit> {
@@ -113,12 +107,12 @@ pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result
     let client = connect::client(global)?;
     let options = connect::read_options(&client, args.read).await?;
     let mut entries = LongScan::open(&client, prefix, &end, options).await?;
-    let mut out = output::stdout();
+    let mut out = RecordOutput::open()?;
     let mut progress = Progress::bytes("export", 0);
     let mut records = 0u64;
     let mut bytes = 0u64;
     while let Some((entry, metadata)) = entries.next().await? {
-        Line::put(&entry.key, &entry.value, entry.expiry_us, &metadata).write(&mut out)?;
+        out.print(&Line::put(&entry.key, &entry.value, entry.expiry_us, &metadata))?;
         records += 1;
         let before = bytes;
         bytes += (entry.key.len() + entry.value.len()) as u64;
@@ -129,7 +123,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result
             progress.update(bytes, 0, || counted(records, "record"));
         }
     }
-    out.flush()?;
+    out.finish()?;
     progress.clear();
     let at = entries.lsn();
     output::eprint(format!("exported {}, {}, as of LSN {at}", counted(records, "record"), size::bytes(bytes)));

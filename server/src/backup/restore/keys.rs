@@ -2,23 +2,23 @@
 //!
 //! A pipe has the exit code of its last command. So a restore that fails must make the import fail, too.
 
-use std::io::Write as _;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
 use anyhow::Context;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, RestoredKeys, restore_keys};
 use mainstay_client::Metadata;
+use mainstay_engine::Env;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Env};
 use mainstay_node::codes::Exit;
 use mainstay_node::service::metadata::PortableMetadata;
 use mainstay_status::format::plural::counted;
-use mainstay_status::format::{size, time};
+use mainstay_status::format::size;
 use mainstay_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::data::export::Line;
+use crate::incomplete::RecordOutput;
 use crate::output;
 
 /// Runs a restore in a new directory that only this user can read, and removes that whatever the result is.
@@ -46,43 +46,36 @@ pub(super) async fn restore_and_print(
 ) -> anyhow::Result<RestorePlan> {
     let (plan, keys) = restore_keys(repository, plan, data, options).await?;
     announce(&plan);
-    let (stop, bytes) = (options.stop.clone(), size::bytes(keys.bytes));
+    let stop = options.stop.clone();
+    let bytes = size::bytes(keys.bytes);
     let printing = spawn_blocking(move || {
         let printed = print_keys(&keys, &stop);
         keys.remove()?;
         printed
     });
-    let (printed, expired) = printing.await??;
+    let printed = printing.await??;
     output::eprint(format!(
         "printed {}, as of LSN {}; fetched {bytes} for them",
         counted(printed, "key"),
         plan.landing_lsn
     ));
-    if expired > 0 {
-        output::eprint(format!("left out {} that existed then, but expired since", counted(expired, "key")));
-    }
     Ok(plan)
 }
 
-/// Prints keys in the format of `mainstay export`. Returns their number, and that of the keys which have expired by now.
-fn print_keys(keys: &RestoredKeys, stop: &CancellationToken) -> anyhow::Result<(u64, u64)> {
-    let now = CommitTs(time::now_us());
-    let mut out = output::stdout();
-    let (mut printed, mut expired) = (0, 0);
+/// Prints keys in the format of `mainstay export`, and returns their number. Only a cluster knows which of them have expired since the
+/// target, so `import` decides that.
+fn print_keys(keys: &RestoredKeys, stop: &CancellationToken) -> anyhow::Result<u64> {
+    let mut out = RecordOutput::open()?;
+    let mut printed = 0;
     let mut scan = keys.scan();
     while let Some(entry) = scan.next_entry()? {
         anyhow::ensure!(!stop.is_cancelled(), "interrupted");
         let value = Value::decode(entry.envelope).map_err(mainstay_engine::Error::from)?;
-        if value.expired_at(now) {
-            expired += 1;
-            continue;
-        }
         let PortableMetadata { lease, fields } =
             PortableMetadata::of(value.metadata).map_err(mainstay_engine::Error::from)?;
-        Line::put(entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields })
-            .write(&mut out)?;
+        out.print(&Line::put(entry.key, value.data, value.expiry.map_or(0, |at| at.0), &Metadata { lease, fields }))?;
         printed += 1;
     }
-    out.flush()?;
-    Ok((printed, expired))
+    out.finish()?;
+    Ok(printed)
 }

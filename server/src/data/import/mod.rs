@@ -43,7 +43,6 @@ pub(crate) use lost::LostWrite;
 use lost::{LostWriteJudge, Outcome};
 use quota::RetryQueue;
 use read::{Batch, BatchReader, BatchSize, InputError};
-pub(crate) use record::INCOMPLETE;
 use record::Operation;
 
 /// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.

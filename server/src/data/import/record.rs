@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer};
 use super::lines::FORMATS;
 use super::lost::LostWrite;
 use crate::connect::{check_key, check_value};
-use crate::output;
+use crate::{incomplete, output};
 
 /// The fields that both JSON Lines and CSV have.
 pub(super) const FIELDS: [&str; 7] = ["key", "key_base64", "value", "value_base64", "ttl_ms", "expiry_us", "delete"];
@@ -116,9 +116,6 @@ fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64
     whole.map(Some).ok_or_else(|| D::Error::custom(format!("{number} is not a whole number of at least 0")))
 }
 
-/// The last line of an export or a restore that has failed. No release knows its field, so every `import` rejects it.
-pub(crate) const INCOMPLETE: &str = r#"{"error":"the restore has failed, so this output is incomplete"}"#;
-
 /// What a line asks for.
 pub(super) struct ParsedLine {
     /// `None` if the record has expired.
@@ -132,7 +129,7 @@ pub(super) fn parse(line: &str, now_us: u64) -> Result<ParsedLine, String> {
     match line.trim() {
         "null" => return Err("the line is null, not an object with \"key\" and \"value\"".to_owned()),
         "{" => return Err("each object must be on one line; use `jq -c . FILE | mainstay import -`".to_owned()),
-        INCOMPLETE => {
+        line if incomplete::is_mark(line) => {
             return Err("the export or the restore that printed this input has failed, so keys are missing".to_owned());
         }
         line if line.starts_with('[') => {

@@ -1,6 +1,6 @@
 //! Every key, value and expiry that a client can write survives `export | import`.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use mainstay_engine::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use mainstay_engine::rng::{Rng, SeededRng};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::support::{BINARY, PATIENCE, Scratch, TestNode, check_refusal};
+use crate::support::{BINARY, PATIENCE, Scratch, TestNode, check_refusal, succeed, until, write_jsonl};
 
 type Record = (Vec<u8>, Vec<u8>, Option<Duration>);
 
@@ -139,8 +139,40 @@ async fn the_import_of_a_failed_export_fails() {
             _ => {}
         }
         let file = scratch.join("end.jsonl");
-        std::fs::write(&file, lines.last().unwrap_or(first)).unwrap();
+        let last = lines.last().unwrap_or(first);
+        assert_eq!(last, r#"{"error":"the command has failed, so this output is incomplete"}"#);
+        std::fs::write(&file, last).unwrap();
         assert!(!export.wait().unwrap().success(), "{cause}");
         check_refusal(&target.run(&["import", file.to_str().unwrap()]), cause, 1, &["keys are missing"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_import_of_a_killed_export_or_restore_fails() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket]);
+    node.start();
+    let file = scratch.join("records.jsonl");
+    let path = file.to_str().unwrap();
+    // Each line has 128 bytes, so that buffers and pipes fill up exactly at the end of one.
+    write_jsonl(&file, &(0..8000).map(|n| (format!("k/{n:04}"), "x".repeat(100))).collect());
+    succeed(&["import", path, "--endpoints", &node.client]);
+    node.archived("last").await;
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    let work = scratch.join("work").display().to_string();
+    let export = ["export", "k/", "--endpoints", &node.client];
+    let restore = ["restore", "--repository", &bucket, "--to-latest", "--prefix", "k/", "--data", &work];
+    for args in [&export[..], &restore] {
+        let mut source = Command::new(BINARY).args(args).stdout(Stdio::piped()).spawn().unwrap();
+        let mut pipe = source.stdout.take().unwrap();
+        let mut printed = vec![0; 128 << 10];
+        pipe.read_exact(&mut printed).unwrap();
+        until("more output", async || rustix::io::ioctl_fionread(&pipe).unwrap(), |bytes| *bytes > 0).await;
+        source.kill().unwrap();
+        source.wait().unwrap();
+        pipe.read_to_end(&mut printed).unwrap();
+        std::fs::write(&file, printed).unwrap();
+        check_refusal(&node.run(&["import", path]), args[0], 1, &["EOF"]);
     }
 }
