@@ -4,13 +4,16 @@
 
 mod absent;
 mod ambiguity;
+mod batch;
 mod csv;
 mod etcd;
+mod json;
 mod lines;
 mod lost;
 mod quota;
 mod read;
 mod record;
+mod summary;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,9 +27,7 @@ use mainstay_backup::RateLimiter;
 use mainstay_client::{Error, Write, Written};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::{counted, counted_as};
-use mainstay_status::format::size;
 use mainstay_tasks::spawn_blocking;
-use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -36,14 +37,16 @@ use crate::backup::parse_rate;
 use crate::notation::Notation;
 use crate::progress::Progress;
 use crate::{GlobalArgs, connect, output};
+use batch::{Batch, BatchSize};
 use csv::ColumnArgs;
 use etcd::EtcdArgs;
 use lines::LineReader;
 pub(crate) use lost::LostWrite;
 use lost::{LostWriteJudge, Outcome};
 use quota::RetryQueue;
-use read::{Batch, BatchReader, BatchSize, InputError};
+use read::{BatchReader, InputError};
 use record::Operation;
+use summary::{Summary, Tally, text};
 
 /// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.
 const IN_FLIGHT_BYTES: u64 = 4 << 20;
@@ -91,32 +94,6 @@ pub struct ImportArgs {
     ack: AckLevel,
     #[command(flatten)]
     etcd: Box<EtcdArgs>,
-}
-
-/// Totals of the acknowledged batches.
-#[derive(Clone, Copy, Debug, Default, Serialize)]
-struct Tally {
-    records: u64,
-    expired: u64,
-    /// Number of records that were left out, because the cluster does not have their lease.
-    lease_ended: u64,
-    /// Number of records that `--if-absent` has left out.
-    left_out: u64,
-    /// Number of records of lost writes that were left out, because a key has changed since, or may have.
-    outdated: u64,
-    /// Number of records of lost writes that the cluster already has.
-    present: u64,
-    bytes: u64,
-    last_lsn: u64,
-    degraded: bool,
-}
-
-#[derive(Serialize)]
-struct Summary {
-    #[serde(flatten)]
-    tally: Tally,
-    seconds: f64,
-    records_per_second: f64,
 }
 
 /// Why an import ended early.
@@ -274,33 +251,6 @@ pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result
             Err(anyhow::Error::new(error).context(what))
         }
     }
-}
-
-fn text(s: &Summary) -> String {
-    let t = &s.tally;
-    let expired = if t.expired > 0 { format!(", {} had expired", t.expired) } else { String::new() };
-    let ended = if t.lease_ended > 0 {
-        format!("; left out {} whose lease has ended or is unknown here", t.lease_ended)
-    } else {
-        String::new()
-    };
-    let left_out =
-        if t.left_out > 0 { format!("; left out {} because of --if-absent", t.left_out) } else { String::new() };
-    let outdated = if t.outdated > 0 {
-        format!("; left out {} whose keys have changed since, or may have", t.outdated)
-    } else {
-        String::new()
-    };
-    let present = if t.present > 0 { format!("; the cluster already had {}", t.present) } else { String::new() };
-    let degraded = if t.degraded { "; the cluster is degraded" } else { "" };
-    format!(
-        "imported {}{expired}, {}, in {:.1} s, {:.0} records/s, last LSN {}{ended}{left_out}{outdated}{present}{degraded}",
-        counted(t.records, "record"),
-        size::bytes(t.bytes),
-        s.seconds,
-        s.records_per_second,
-        t.last_lsn
-    )
 }
 
 struct Import {

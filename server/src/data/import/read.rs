@@ -1,113 +1,20 @@
 //! Reads JSON Lines or CSV, and groups the records into batches of operations. The reader stops at the first invalid line.
 
-use std::hash::BuildHasher;
-use std::sync::LazyLock;
-
-use foldhash::HashMap;
-use foldhash::quality::RandomState;
 use mainstay_engine::limits::BATCH_BYTES_MAX;
 use mainstay_status::format::time;
 use tokio::sync::mpsc;
 
+use super::batch::{Batch, BatchSize};
 use super::csv::{ColumnArgs, Header};
+use super::json;
 use super::lines::LineReader;
-use super::lost::LostWrite;
-use super::record::{self, Operation, ParsedLine};
-
-/// Maximum size of a batch. A larger record gets its own batch.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct BatchSize {
-    pub(super) records: usize,
-    /// Bytes of keys and values.
-    pub(super) bytes: u64,
-}
-
-impl BatchSize {
-    /// The default is small, because the writes of other clients wait for whole batches.
-    pub(super) const DEFAULT: Self = Self { records: 50, bytes: 64 << 10 };
-
-    /// The size for a user who chooses the number of records.
-    pub(super) const fn of_records(records: usize) -> Self {
-        Self { records, bytes: 1 << 20 }
-    }
-}
-
-/// Records that are written atomically.
-#[derive(Debug, Default)]
-pub(super) struct Batch {
-    /// Number of the first line, starting at 1.
-    pub(super) first_line: u64,
-    pub(super) last_line: u64,
-    /// Number of lines with an operation that has not expired.
-    pub(super) records: u64,
-    /// Number of records that had already expired.
-    pub(super) expired: u64,
-    /// Bytes of keys and values.
-    pub(super) bytes: u64,
-    /// One operation per key: the last one in the batch.
-    pub(super) operations: Vec<Operation>,
-    has_range: bool,
-    /// Set if the batch is one lost write, whatever its size.
-    pub(super) lost: Option<Box<LostWrite>>,
-    by_key: HashMap<u64, usize>,
-}
+use super::record::{self, ParsedLine};
 
 /// The input is invalid at this line.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct InputError {
     pub(super) line: u64,
     pub(super) what: String,
-}
-
-/// All batches share a hasher, so that their hashes can be compared.
-static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
-
-fn hash(key: &[u8]) -> u64 {
-    HASHER.hash_one(key)
-}
-
-impl Batch {
-    /// Returns the hashes of the keys.
-    pub(super) fn keys(&self) -> impl Iterator<Item = u64> {
-        self.by_key.keys().copied()
-    }
-
-    /// Whether this batch deletes a range. Such a batch must not run at the same time as another.
-    pub(super) fn is_range(&self) -> bool {
-        self.has_range
-    }
-
-    /// Whether `next` must go into a new batch.
-    fn is_full(&self, next: &Operation, lost: &Option<Box<LostWrite>>, size: BatchSize) -> bool {
-        if self.lost.is_some() || lost.is_some() {
-            return self.records > 0 && self.lost != *lost;
-        }
-        let same = self.by_key.get(&hash(&next.key)).and_then(|i| self.operations.get(*i));
-        let clash = same.is_some_and(|o| o.key != next.key) || next.is_range() || self.is_range();
-        let is_large = self.operations.len() >= size.records || self.bytes + next.bytes() > size.bytes;
-        self.records > 0 && (is_large || clash)
-    }
-
-    fn add(&mut self, line: u64, operation: Operation) {
-        if self.records == 0 {
-            self.first_line = line;
-        }
-        self.last_line = line;
-        self.records += 1;
-        self.bytes += operation.bytes();
-        self.has_range |= operation.is_range();
-        let next = self.operations.len();
-        let at = *self.by_key.entry(hash(&operation.key)).or_insert(next);
-        if self.has_range {
-            // Only a lost write has other operations beside a range. The cluster executes its puts last, whatever their order was.
-            self.operations.retain(|earlier| !operation.replaces(earlier));
-            return self.operations.push(operation);
-        }
-        match self.operations.get_mut(at).filter(|earlier| operation.replaces(earlier)) {
-            Some(earlier) => *earlier = operation,
-            None => self.operations.push(operation),
-        }
-    }
 }
 
 pub(super) struct BatchReader {
@@ -141,7 +48,7 @@ impl BatchReader {
                 continue;
             }
             let parsed = match &mut header {
-                None => record::parse(&lines.text, time::now_us()),
+                None => json::parse(&lines.text, time::now_us()),
                 Some(header) => match header.read(lines).map_err(invalid)? {
                     Some(row) => record::check(row, time::now_us()),
                     None => continue,
@@ -175,7 +82,7 @@ fn is_json(first_line: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::lines::LINE_BYTES_MAX;
-    use super::record::OperationKind;
+    use super::record::{Operation, OperationKind};
     use super::*;
 
     fn batches(input: Vec<u8>, is_zstd: bool, records_max: usize) -> Vec<Result<Batch, InputError>> {
