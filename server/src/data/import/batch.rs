@@ -35,8 +35,6 @@ pub(super) struct Batch {
     pub(super) last_line: u64,
     /// Number of lines with an operation that has not expired.
     pub(super) records: u64,
-    /// Number of records that had already expired.
-    pub(super) expired: u64,
     /// Bytes of keys and values.
     pub(super) bytes: u64,
     /// One operation per key: the last one in the batch.
@@ -50,7 +48,7 @@ pub(super) struct Batch {
 /// All batches share a hasher, so that their hashes can be compared.
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::default);
 
-fn hash(key: &[u8]) -> u64 {
+pub(super) fn hash(key: &[u8]) -> u64 {
     HASHER.hash_one(key)
 }
 
@@ -65,18 +63,24 @@ impl Batch {
         self.has_range
     }
 
-    /// Whether `next` must go into a new batch.
-    pub(super) fn is_full(&self, next: &Operation, lost: &Option<Box<LostWrite>>, size: BatchSize) -> bool {
+    /// Whether `next`, whose key has this hash, must go into a new batch.
+    pub(super) fn is_full(
+        &self,
+        next: &Operation,
+        key_hash: u64,
+        lost: &Option<Box<LostWrite>>,
+        size: BatchSize,
+    ) -> bool {
         if self.lost.is_some() || lost.is_some() {
             return self.records > 0 && self.lost != *lost;
         }
-        let same = self.by_key.get(&hash(&next.key)).and_then(|i| self.operations.get(*i));
+        let same = self.by_key.get(&key_hash).and_then(|i| self.operations.get(*i));
         let clash = same.is_some_and(|o| o.key != next.key) || next.is_range() || self.is_range();
         let is_large = self.operations.len() >= size.records || self.bytes + next.bytes() > size.bytes;
         self.records > 0 && (is_large || clash)
     }
 
-    pub(super) fn add(&mut self, line: u64, operation: Operation) {
+    pub(super) fn add(&mut self, line: u64, operation: Operation, key_hash: u64) {
         if self.records == 0 {
             self.first_line = line;
         }
@@ -85,7 +89,7 @@ impl Batch {
         self.bytes += operation.bytes();
         self.has_range |= operation.is_range();
         let next = self.operations.len();
-        let at = *self.by_key.entry(hash(&operation.key)).or_insert(next);
+        let at = *self.by_key.entry(key_hash).or_insert(next);
         if self.has_range {
             // Only a lost write has other operations beside a range. The cluster executes its puts last, whatever their order was.
             self.operations.retain(|earlier| !operation.replaces(earlier));

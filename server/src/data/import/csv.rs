@@ -6,21 +6,38 @@ use std::borrow::Cow;
 
 use clap::Args;
 
-use super::ambiguity::{Ambiguity, AmbiguityWarnings, EXPORT_CSV, is_of_shells};
+use super::ambiguity::{Ambiguity, AmbiguityRule, EXPORT_CSV, is_of_shells};
+use super::error::{Cause, InputError};
 use super::lines::{FORMATS, LINE_BYTES_MAX, LineReader};
-use super::record::{FIELDS, Record, resembled, unit_of};
+use super::record::{FIELDS, Record, parse_whole_number, resembled};
 use crate::output;
 
 /// Maximum number of lines in which to look for the header. Spreadsheets often have a title above it.
-const HEADER_LINES_MAX: usize = 10;
+const HEADER_LINES_MAX: u64 = 10;
 /// Maximum number of columns, as in spreadsheets.
 const COLUMNS_MAX: usize = 16_384;
 /// Maximum number of ignored columns that are named.
 const NAMED_MAX: usize = 10;
+/// What spreadsheets write at the start of a row of totals.
+const TOTALS: [&str; 5] = ["Total", "TOTAL", "Totals", "Grand Total", "Grand total"];
+/// Number of digits of a Unix time in seconds.
+const SECOND_DIGITS: usize = 10;
 
 /// Whether a name such as `pttl` or `session_expires` may stand for an expiry.
 fn may_be_expiry(name: &str) -> bool {
     name.to_lowercase().split(|c: char| !c.is_alphabetic()).any(|word| word.ends_with("ttl") || word.contains("expir"))
+}
+
+/// Whether a column has the name of a field. People write the words of `ttl_ms` in many ways, such as `Ttl Ms` and `TTL (ms)`.
+fn is_name_of(field: &str, name: &str) -> bool {
+    let letters = |text: &str| text.replace(['_', ' ', '-', '.', '(', ')'], "").to_ascii_lowercase();
+    if field.contains('_') { letters(field) == letters(name) } else { field.eq_ignore_ascii_case(name) }
+}
+
+/// Whether a Unix time such as `1.8E+15` has lost digits that matter.
+fn is_rounded(time: &str) -> bool {
+    time.split_once(['e', 'E'])
+        .is_some_and(|(digits, _)| digits.bytes().filter(u8::is_ascii_digit).count() < SECOND_DIGITS)
 }
 
 /// The columns to import from a CSV file.
@@ -41,7 +58,7 @@ impl ColumnArgs {
         match self.key_column.as_deref().zip(self.value_column.as_deref()) {
             Some((key, _)) if is_named(key) => Some("key"),
             Some((_, value)) => is_named(value).then_some("value"),
-            None => FIELDS.into_iter().find(|field| is_named(field)),
+            None => FIELDS.into_iter().find(|field| is_name_of(field, name)),
         }
     }
 }
@@ -55,37 +72,53 @@ pub(super) struct Header {
     names: Vec<String>,
     /// For each column, the field of a record that it fills.
     fields: Vec<Option<&'static str>>,
-    /// Warns about ambiguous rows. `None` if the header has quotes, which shows that the file is CSV.
-    warnings: Option<AmbiguityWarnings>,
+    /// Whether the header has quotes, which shows that the file is CSV and not the text output of a database.
+    is_quoted: bool,
+    /// Number of lines above the header, and of its repetitions.
+    pub(super) ignored_lines: u64,
 }
 
 impl Header {
     /// Finds the header in the current line or shortly after it.
-    pub(super) fn find(lines: &mut LineReader, columns: &ColumnArgs) -> Result<Self, String> {
+    pub(super) fn find(
+        lines: &mut LineReader,
+        columns: &ColumnArgs,
+        rule: &mut AmbiguityRule,
+    ) -> Result<Self, InputError> {
+        let first_line = lines.number;
         let first: String = lines.text.trim().chars().take(80).collect();
-        for skipped in 0..HEADER_LINES_MAX {
+        let mut above: Option<(u64, String)> = None;
+        for ignored_lines in 0..HEADER_LINES_MAX {
+            let line = lines.number;
             if let Some(header) = [',', ';', '\t', '|'].into_iter().find_map(|s| Self::parse(&lines.text, s, columns)) {
-                if skipped > 0 {
-                    output::eprint(format!("ignoring the lines above the CSV header in line {}", lines.number));
+                if let Some((number, text)) = above {
+                    // An empty line sets a title off from its table.
+                    if number + 1 == line && header.is_record(&text) {
+                        rule.check(number, Ambiguity::RecordAboveHeader).map_err(|e| InputError::at(number, e))?;
+                    }
+                    output::eprint(format!("ignoring the lines above the CSV header in line {line}"));
                 }
-                return header.check(columns);
+                header.check(line, columns, rule).map_err(|cause| InputError::at(line, cause))?;
+                return Ok(Self { ignored_lines, ..header });
             }
-            if !lines.advance_to_record()? {
+            above = Some((line, std::mem::take(&mut lines.text)));
+            if !lines.advance_to_record().map_err(|what| InputError::at(lines.number, what))? {
                 break;
             }
         }
         let key = columns.key_column.as_deref().unwrap_or("key");
         let value = columns.value_column.as_deref().unwrap_or("value");
-        Err(format!(
+        let what = format!(
             "{first:?} is neither a JSON object nor a CSV header with the columns {key:?} and {value:?}; add a header, or \
              choose its columns with --key-column and --value-column. {FORMATS}"
-        ))
+        );
+        Err(InputError::at(first_line, what))
     }
 
     fn parse(line: &str, separator: char, columns: &ColumnArgs) -> Option<Self> {
         let mut row = Row::default();
         row.add_line(line, separator, true).ok().filter(|is_complete| *is_complete)?;
-        let warnings = (!row.quoted.contains(&true)).then(AmbiguityWarnings::default);
+        let is_quoted = row.quoted.contains(&true);
         let names = row.fields;
         let fields: Vec<_> = names.iter().map(|name| columns.field(name.trim())).collect();
         let has = |wanted| fields.iter().flatten().any(|field| field.starts_with(wanted));
@@ -98,35 +131,38 @@ impl Header {
             is_padded,
             names,
             fields,
-            warnings,
+            is_quoted,
+            ignored_lines: 0,
         })
     }
 
-    fn check(self, columns: &ColumnArgs) -> Result<Self, String> {
+    /// Whether a line would be a record with a value, if it came after the header.
+    fn is_record(&self, line: &str) -> bool {
+        let mut row = Row::default();
+        let is_row = row.add_line(line, self.separator, self.is_padded) == Ok(true);
+        let has_content = |record: Record<'_>| {
+            record.delete || record.value_base64.or(record.value).is_some_and(|value| !value.is_empty())
+        };
+        is_row && self.record(row.fields).is_ok_and(has_content)
+    }
+
+    fn check(&self, line: u64, columns: &ColumnArgs, rule: &mut AmbiguityRule) -> Result<(), Cause> {
         let mut ignored = Vec::new();
         for (name, field) in self.names.iter().zip(&self.fields) {
-            let meant = resembled(name).filter(|_| field.is_none());
-            match (meant, columns.key_column.is_some()) {
-                // Keys that should expire or be deleted would stay.
-                (Some(meant), false) => {
-                    return Err(format!(
-                        "the CSV header has the unknown column {name:?}; name it {meant:?} if you mean that, or give it another \
-                         name to have it ignored{}",
-                        unit_of(meant)
-                    ));
+            if field.is_some() {
+                if self.fields.iter().filter(|other| *other == field).count() > 1 {
+                    return Err(format!("the CSV header has the column {name:?} twice").into());
                 }
-                (None, false) if field.is_none() && !name.trim().is_empty() => ignored.push(format!("{name:?}")),
-                (Some(_), true) => ignored.push(format!("{name:?}")),
-                _ => {}
+                continue;
             }
-            if field.is_none() && columns.key_column.is_none() && may_be_expiry(name) {
-                output::eprint(format!(
-                    "warning: no key expires because of the column {name:?}; to use it, rename it{}",
-                    unit_of("ttl_ms")
-                ));
+            let meant = resembled(name).or_else(|| may_be_expiry(name).then_some("ttl_ms"));
+            // A user who chooses two columns has decided against the others.
+            let is_chosen = columns.key_column.is_some();
+            if let Some(meant) = meant.filter(|_| !is_chosen) {
+                rule.check(line, Ambiguity::Column { name: name.clone(), meant })?;
             }
-            if field.is_some() && self.fields.iter().filter(|other| *other == field).count() > 1 {
-                return Err(format!("the CSV header has the column {name:?} twice"));
+            if meant.is_some() || !(is_chosen || name.trim().is_empty()) {
+                ignored.push(format!("{name:?}"));
             }
         }
         if !ignored.is_empty() {
@@ -134,23 +170,29 @@ impl Header {
             ignored.truncate(NAMED_MAX);
             output::eprint(format!("ignoring the CSV columns {}{more}", ignored.join(", ")));
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Reads the row that starts in the current line. Returns `None` if it is empty or repeats the header.
-    pub(super) fn read(&mut self, lines: &mut LineReader) -> Result<Option<Record<'static>>, String> {
-        let (mut row, line) = (Row::default(), lines.number);
+    pub(super) fn read(
+        &mut self,
+        lines: &mut LineReader,
+        rule: &mut AmbiguityRule,
+    ) -> Result<Option<Record<'static>>, Cause> {
+        let line = lines.number;
+        let mut row = Row::default();
         let mut bytes = 0;
         while !row.add_line(&lines.text, self.separator, self.is_padded).map_err(|what| self.malformed(&what))? {
             bytes += lines.text.len();
             if bytes > LINE_BYTES_MAX || !lines.advance()? {
-                return Err(self.malformed("a quote in this CSV row is not closed"));
+                return Err(self.malformed("a quote in this CSV row is not closed").into());
             }
         }
-        self.warn(&row, line);
+        self.check_row(&row, line, rule)?;
         let row = row.fields;
         if row == self.names {
             output::eprint(format!("ignoring line {}, which repeats the CSV header", lines.number));
+            self.ignored_lines += 1;
             return Ok(None);
         }
         if row.iter().all(String::is_empty) {
@@ -161,9 +203,13 @@ impl Header {
             let separator = self.separator;
             let what =
                 format!("the CSV row has more fields than the header; put quotes around a text with {separator:?}");
-            return Err(self.malformed(&what));
+            return Err(self.malformed(&what).into());
         }
-        self.record(row).map(Some)
+        let record = self.record(row)?;
+        if record.key.as_deref().is_some_and(|key| TOTALS.contains(&key)) && lines.peek()?.is_none() {
+            rule.check(line, Ambiguity::Total)?;
+        }
+        Ok(Some(record))
     }
 
     /// Adds advice to the error of a row, if the file may not be CSV at all.
@@ -174,19 +220,26 @@ impl Header {
         }
     }
 
-    fn warn(&mut self, row: &Row, line: u64) {
-        let Some(warnings) = &mut self.warnings else { return };
-        let is_rule = row.fields.iter().all(|text| text.trim_matches(['-', ':']).is_empty());
-        if is_rule && self.separator == '|' && row.fields.iter().any(|text| text.contains("--")) {
-            warnings.add(line, Ambiguity::Rule);
+    fn check_row(&self, row: &Row, line: u64, rule: &mut AmbiguityRule) -> Result<(), Ambiguity> {
+        let is_dashes = |text: &String| text.trim_matches(['-', ':', '+']).is_empty();
+        if self.separator == '|'
+            && !self.is_quoted
+            && row.fields.iter().all(is_dashes)
+            && row.fields.iter().any(|text| text.contains("--"))
+        {
+            rule.check(line, Ambiguity::Rule)?;
         }
         for ((text, was_quoted), field) in row.fields.iter().zip(&row.quoted).zip(&self.fields) {
             // The quotes of an ignored column can enclose other fields and rows.
-            let matters = field.is_some() || text.contains(['\n', self.separator]);
-            if let Some(kind) = Ambiguity::of(text, *was_quoted, self.separator).filter(|_| matters) {
-                warnings.add(line, kind);
+            let matters = !self.is_quoted && (field.is_some() || text.contains(['\n', self.separator]));
+            if let Some(ambiguity) = Ambiguity::of_field(text, *was_quoted, self.separator).filter(|_| matters) {
+                rule.check(line, ambiguity)?;
+            }
+            if *field == Some("expiry_us") && is_rounded(text) && parse_whole_number(text).is_some_and(|us| us != 0) {
+                rule.check(line, Ambiguity::RoundedExpiry(text.clone()))?;
             }
         }
+        Ok(())
     }
 
     fn record(&self, row: Vec<String>) -> Result<Record<'static>, String> {
@@ -195,10 +248,8 @@ impl Header {
         for (field, text) in self.fields.iter().zip(row) {
             let Some(field) = *field else { continue };
             has_value |= field.starts_with("value");
-            // Spreadsheets and similar programs write a column with empty cells as decimal numbers.
-            let whole = || text.trim().split_once('.').filter(|(_, rest)| rest.bytes().all(|b| b == b'0'));
-            let digits = || whole().map_or(text.trim(), |(digits, _)| digits);
-            let number = || digits().parse().map_err(|_| format!("{field:?} is {text:?}, not a whole number"));
+            let number =
+                || parse_whole_number(&text).ok_or_else(|| format!("{field:?} is {text:?}, not a whole number"));
             match field {
                 _ if text.is_empty() => {}
                 "key" => record.key = Some(text.into()),
@@ -208,9 +259,9 @@ impl Header {
                 "ttl_ms" => record.ttl_ms = Some(number()?),
                 "expiry_us" => record.expiry_us = Some(number()?),
                 _ => {
-                    record.delete = match digits().to_ascii_lowercase().as_str() {
-                        "true" | "1" => true,
-                        "false" | "0" => false,
+                    record.delete = match (text.trim().to_ascii_lowercase().as_str(), parse_whole_number(&text)) {
+                        ("true", _) | (_, Some(1)) => true,
+                        ("false", _) | (_, Some(0)) => false,
                         _ => return Err(format!("{field:?} is {text:?}, not true or false")),
                     };
                 }

@@ -6,6 +6,7 @@ mod absent;
 mod ambiguity;
 mod batch;
 mod csv;
+mod error;
 mod etcd;
 mod json;
 mod lines;
@@ -13,6 +14,7 @@ mod lost;
 mod quota;
 mod read;
 mod record;
+mod repeats;
 mod summary;
 
 use std::sync::Arc;
@@ -24,40 +26,44 @@ use foldhash::HashSet;
 use futures::StreamExt;
 use futures::stream::{BoxStream, FuturesUnordered};
 use mainstay_backup::RateLimiter;
-use mainstay_client::{Error, Write, Written};
+use mainstay_client::{Client, Error, Write, Written};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_tasks::spawn_blocking;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::bulk::BulkWriter;
+use super::clock::ClusterClock;
 use super::put::AckLevel;
 use crate::backup::parse_rate;
 use crate::notation::Notation;
 use crate::progress::Progress;
 use crate::{GlobalArgs, connect, output};
+use ambiguity::AmbiguityRule;
 use batch::{Batch, BatchSize};
 use csv::ColumnArgs;
+use error::InputError;
 use etcd::EtcdArgs;
 use lines::LineReader;
 pub(crate) use lost::LostWrite;
 use lost::{LostWriteJudge, Outcome};
 use quota::RetryQueue;
-use read::{BatchReader, InputError};
+use read::{BatchReader, Clock};
 use record::Operation;
-use summary::{Summary, Tally, text};
+use summary::{Summary, Tally};
 
 /// No further batch is sent while this many bytes are unacknowledged. More would only delay the writes of other clients.
 const IN_FLIGHT_BYTES: u64 = 4 << 20;
 
-/// Import records from a JSON Lines or CSV file, or from a running etcd
+/// Import records from a JSON or CSV file, or from a running etcd
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
   mainstay import users.jsonl
   mainstay import users.jsonl.zst
   mainstay import users.jsonl --if-absent
+  mainstay import users.csv --dry-run
   mainstay import users.csv --key-column id --value-column email
   mainstay export --endpoints old:7400 | mainstay import - --endpoints new:7400
   mainstay import --from etcd://old:2379
@@ -65,7 +71,10 @@ Examples:
 Each line is one record: {\"key\":\"a\",\"value\":\"1\"}. For bytes that are not UTF-8, use \"key_base64\"
 and \"value_base64\". \"ttl_ms\" or \"expiry_us\" let a record expire. {\"key\":\"a\",\"delete\":true}
 deletes a key; with \"end\":\"b\", it deletes all keys from a up to but not including b.
-A CSV file needs a header, such as key,value or key;value;ttl_ms.
+The records can also be in a JSON array. A CSV file needs a header, such as key,value or key;value;ttl_ms.
+
+The import refuses a line that has two readings, such as an expiry that may be in seconds, or \\N from a
+database. The error says how to correct the file, and what --literal would do instead.
 
 A write from `cluster lost-writes --export` is applied only if none of its keys has changed since. The import lists
 the others, and exits with 3.
@@ -89,6 +98,12 @@ pub struct ImportArgs {
     /// Write only keys that do not exist, and delete nothing
     #[arg(long, conflicts_with = "from")]
     if_absent: bool,
+    /// Take lines that have two readings literally, instead of refusing them
+    #[arg(long, conflicts_with = "from")]
+    literal: bool,
+    /// Check the whole file, and write nothing
+    #[arg(long, conflicts_with = "from")]
+    dry_run: bool,
     /// When a batch is acknowledged
     #[arg(long, value_enum, default_value_t = AckLevel::Committed)]
     ack: AckLevel,
@@ -106,6 +121,35 @@ enum Failure {
     Interrupted,
 }
 
+impl Failure {
+    /// Ends the command after this many records were acknowledged.
+    fn report(self, imported: u64, dry_run: bool) -> anyhow::Result<Exit> {
+        match self {
+            Self::Interrupted if dry_run => {
+                output::eprint("interrupted: the file was not checked to its end");
+                Ok(Exit::Interrupted)
+            }
+            Self::Interrupted => {
+                let records = counted_as(imported, "record was", "records were");
+                output::eprint(format!("interrupted: {records} imported; run it again to import all"));
+                Ok(Exit::Interrupted)
+            }
+            Self::Input(error) if dry_run => Err(error.explain("nothing was written")),
+            Self::Input(error) => {
+                let before = counted_as(imported, "record before it was", "records before it were");
+                Err(error.explain(&format!("the batch with this line was not imported; the {before}")))
+            }
+            Self::Batch { first_line, last_line, error } => {
+                let what = format!(
+                    "lines {first_line} to {last_line} were not acknowledged; all lines before {first_line} were imported ({} in total)",
+                    counted(imported, "record")
+                );
+                Err(anyhow::Error::new(error).context(what))
+            }
+        }
+    }
+}
+
 struct BatchResult {
     first_line: u64,
     last_line: u64,
@@ -117,20 +161,19 @@ struct BatchResult {
 /// Writes the batches of one import.
 struct Sender {
     bulk: BulkWriter,
-    queue: RetryQueue,
+    queue: Arc<RetryQueue>,
     lost: LostWriteJudge,
     if_absent: bool,
+    dry_run: bool,
 }
 
 impl Sender {
     async fn send(&self, batch: Batch) -> BatchResult {
-        let mut tally =
-            Tally { records: batch.records, expired: batch.expired, bytes: batch.bytes, ..Tally::default() };
+        let mut tally = Tally { records: batch.records, bytes: batch.bytes, ..Tally::default() };
         let keys = batch.keys().collect();
         let Batch { first_line, last_line, operations, lost, .. } = batch;
         let result = match lost {
-            // All records had expired.
-            _ if operations.is_empty() => Ok(Written::default()),
+            _ if self.dry_run => Ok(Written::default()),
             _ if self.if_absent => self.send_if_absent(lost.as_deref(), operations, &mut tally).await,
             Some(lost) => self.send_lost(&lost, operations, first_line, &mut tally).await,
             None => self.send_all(operations, &mut tally).await,
@@ -191,15 +234,22 @@ impl Sender {
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> {
-    let rate_limiter = RateLimiter::new(args.max_rate.unwrap_or(0));
+    let ImportArgs { if_absent, dry_run, .. } = args;
+    let rate_limiter = RateLimiter::new(args.max_rate.filter(|_| !dry_run).unwrap_or(0));
     let Some(file) = args.file else { return Box::pin(etcd::run(global, *args.etcd, args.ack, rate_limiter)).await };
     let bulk = BulkWriter::new(connect::client(global)?, args.ack);
+    let queue = Arc::new(RetryQueue::default());
     let consumed = Arc::new(AtomicU64::new(0));
     let (lines, total) = LineReader::open(&file, Arc::clone(&consumed))?;
-    let size = args.batch_records.map_or(BatchSize::DEFAULT, |n| BatchSize::of_records(n as usize));
-    let reader = BatchReader { lines, columns: args.columns, size };
+    let reader = BatchReader {
+        lines,
+        columns: args.columns,
+        size: args.batch_records.map_or(BatchSize::DEFAULT, |n| BatchSize::of_records(n as usize)),
+        rule: AmbiguityRule::new(args.literal),
+        clock: blocking_clock(bulk.client.clone(), Arc::clone(&queue)),
+    };
     let (tx, rx) = mpsc::channel(1);
-    spawn_blocking(move || reader.run(&tx));
+    let reading = spawn_blocking(move || reader.run(&tx));
     let mut progress = Progress::bytes("import", total);
     let input = ReceiverStream::new(rx).then(move |batch: Result<Batch, _>| {
         let rate_limiter = rate_limiter.clone();
@@ -209,7 +259,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result
         }
     });
     let lost = LostWriteJudge::new(bulk.clone());
-    let sender = Sender { bulk: bulk.clone(), queue: RetryQueue::default(), lost, if_absent: args.if_absent };
+    let sender = Sender { bulk: bulk.clone(), queue, lost, if_absent, dry_run };
     let import = Import { sender, parallel: usize::from(args.parallel), input: input.boxed() };
     let (tally, failure) =
         import.run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || counted(t.records, "record"))).await;
@@ -219,38 +269,28 @@ pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result
         None | Some(Failure::Input(_)) => bulk.confirm().await?,
         Some(Failure::Batch { .. } | Failure::Interrupted) => bulk.check()?,
     }
-    match failure {
-        None => {
-            let seconds = progress.seconds();
-            let summary = Summary { tally, seconds, records_per_second: tally.records as f64 / seconds.max(1e-9) };
-            output::print(global.output, &summary, || text(&summary))?;
-            Ok(if tally.degraded || tally.outdated > 0 { Exit::Warnings } else { Exit::Ok })
-        }
-        Some(Failure::Interrupted) => {
-            output::eprint(format!(
-                "interrupted: {} imported; run it again to import all",
-                counted_as(tally.records, "record was", "records were")
-            ));
-            Ok(Exit::Interrupted)
-        }
-        Some(Failure::Input(error)) => {
-            let imported = tally.records;
-            anyhow::bail!(
-                "line {}: {} (the batch with this line was not imported; the {})",
-                error.line,
-                error.what,
-                counted_as(imported, "record before it was", "records before it were")
-            )
-        }
-        Some(Failure::Batch { first_line, last_line, error }) => {
-            let imported = tally.records;
-            let what = format!(
-                "lines {first_line} to {last_line} were not acknowledged; all lines before {first_line} were imported ({} in total)",
-                counted(imported, "record")
-            );
-            Err(anyhow::Error::new(error).context(what))
-        }
+    if let Some(failure) = failure {
+        return failure.report(tally.records, dry_run);
     }
+    let summary = Summary::new(tally, reading.await?, progress.seconds(), dry_run);
+    output::print(global.output, &summary, || summary.text())?;
+    Ok(if tally.degraded || tally.outdated > 0 { Exit::Warnings } else { Exit::Ok })
+}
+
+/// Returns the clock of the cluster for the thread that reads the input.
+fn blocking_clock(client: Client, queue: Arc<RetryQueue>) -> Clock {
+    let clock = ClusterClock::new(client.clone());
+    Box::new(move || {
+        if let Some(time_us) = clock.known_us() {
+            return Ok(time_us);
+        }
+        let client = client.clone();
+        let queue = Arc::clone(&queue);
+        let (sender, answer) = oneshot::channel();
+        // The request runs in a task, because this thread can outlive the runtime.
+        mainstay_tasks::spawn(async move { sender.send(queue.send(|| client.cluster_time_us()).await).is_ok() });
+        clock.accept(answer.blocking_recv()??)
+    })
 }
 
 struct Import {
@@ -330,7 +370,6 @@ fn record_result(sent: BatchResult, tally: &mut Tally, failure: &mut Option<Fail
     match sent.result {
         Ok(written) => {
             tally.records += sent.tally.records;
-            tally.expired += sent.tally.expired;
             tally.lease_ended += sent.tally.lease_ended;
             tally.left_out += sent.tally.left_out;
             tally.outdated += sent.tally.outdated;

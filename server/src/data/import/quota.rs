@@ -30,15 +30,23 @@ pub(super) struct RetryQueue {
 impl RetryQueue {
     /// Like [`BulkWriter::write`], but waits for the quota.
     pub(super) async fn write(&self, bulk: &BulkWriter, write: Write) -> Result<(Written, Vec<usize>), Error> {
+        self.send(|| bulk.write(write.clone())).await
+    }
+
+    /// Sends a request until the quota admits it.
+    pub(super) async fn send<T, F: Future<Output = Result<T, Error>>>(
+        &self,
+        request: impl Fn() -> F,
+    ) -> Result<T, Error> {
         drop(self.turn.lock().await);
-        let mut result = bulk.write(write.clone()).await;
+        let mut result = request().await;
         if !is_refused(&result) {
             return result;
         }
         let _turn = self.turn.lock().await;
         let end = Instant::now() + PATIENCE;
         while !self.stop.is_cancelled() {
-            result = bulk.write(write.clone()).await;
+            result = request().await;
             if !is_refused(&result) || Instant::now() >= end {
                 break;
             }

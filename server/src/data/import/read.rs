@@ -1,78 +1,131 @@
-//! Reads JSON Lines or CSV, and groups the records into batches of operations. The reader stops at the first invalid line.
+//! Reads JSON or CSV, and groups the records into batches of operations. The reader stops at the first invalid or ambiguous line.
 
 use mainstay_engine::limits::BATCH_BYTES_MAX;
-use mainstay_status::format::time;
 use tokio::sync::mpsc;
 
-use super::batch::{Batch, BatchSize};
+use super::ambiguity::{Ambiguity, AmbiguityRule};
+use super::batch::{self, Batch, BatchSize};
 use super::csv::{ColumnArgs, Header};
-use super::json;
+use super::error::{Cause, InputError};
+use super::json::JsonReader;
 use super::lines::LineReader;
 use super::record::{self, ParsedLine};
+use super::repeats::RepeatCounter;
+use super::summary::InputCounts;
 
-/// The input is invalid at this line.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct InputError {
-    pub(super) line: u64,
-    pub(super) what: String,
+/// A lower expiry is before 1974, but would be plausible in seconds or milliseconds.
+const PLAUSIBLE_EXPIRY_US: u64 = 100_000_000_000_000;
+
+/// Returns the time of the cluster in microseconds since the Unix epoch. May block.
+pub(super) type Clock = Box<dyn FnMut() -> anyhow::Result<u64> + Send>;
+
+enum Format {
+    /// No record was read yet.
+    Unknown,
+    Json(JsonReader),
+    Csv(Header),
 }
 
 pub(super) struct BatchReader {
     pub(super) lines: LineReader,
     pub(super) columns: ColumnArgs,
     pub(super) size: BatchSize,
+    pub(super) rule: AmbiguityRule,
+    pub(super) clock: Clock,
 }
 
 impl BatchReader {
-    /// Sends batches until the input ends, a line is invalid, or the receiver is closed. Blocks.
-    pub(super) fn run(mut self, out: &mpsc::Sender<Result<Batch, InputError>>) {
-        if let Err(error) = self.read(|batch| out.blocking_send(Ok(batch)).is_ok()) {
+    /// Sends batches until the input ends, a line is refused, or the receiver is closed. Blocks. The counts are those of the whole
+    /// input only in the first case.
+    pub(super) fn run(mut self, out: &mpsc::Sender<Result<Batch, InputError>>) -> InputCounts {
+        self.read(|batch| out.blocking_send(Ok(batch)).is_ok()).unwrap_or_else(|error| {
             let _ = out.blocking_send(Err(error));
+            InputCounts::default()
+        })
+    }
+
+    fn read(&mut self, send: impl Fn(Batch) -> bool) -> Result<InputCounts, InputError> {
+        let mut format = Format::Unknown;
+        let mut batch = Batch::default();
+        let mut repeats = RepeatCounter::default();
+        let mut expired = 0;
+        while let Some((line, ParsedLine { mut operation, expiry_us, lost })) = self.next(&mut format)? {
+            if let Some(expiry_us) = expiry_us {
+                let left_us = self.time_left_us(line, expiry_us).map_err(|cause| InputError::at(line, cause))?;
+                if left_us == 0 {
+                    expired += 1;
+                    continue;
+                }
+                operation.expire_after(left_us);
+            }
+            let key_hash = batch::hash(&operation.key);
+            if !operation.is_range() {
+                repeats.add(key_hash);
+            }
+            if batch.is_full(&operation, key_hash, &lost, self.size) && !send(std::mem::take(&mut batch)) {
+                return Ok(InputCounts::default());
+            }
+            batch.lost = lost;
+            batch.add(line, operation, key_hash);
+            if batch.lost.is_some() && batch.bytes > BATCH_BYTES_MAX as u64 {
+                let what = "these lines have the same field \"lost\", but no write is that large";
+                return Err(InputError::at(line, what.to_owned()));
+            }
+        }
+        if batch.records > 0 {
+            send(batch);
+        }
+        let ignored_lines = if let Format::Csv(header) = format { header.ignored_lines } else { 0 };
+        Ok(InputCounts {
+            expired,
+            repeated: repeats.repeated,
+            repeated_is_lower_bound: repeats.is_lower_bound,
+            ignored_lines,
+        })
+    }
+
+    /// Returns the next record, and the line in which it starts.
+    fn next(&mut self, format: &mut Format) -> Result<Option<(u64, ParsedLine)>, InputError> {
+        let lines = &mut self.lines;
+        loop {
+            match format {
+                Format::Json(json) => return Ok(json.next(lines)?.map(|parsed| (lines.number, parsed))),
+                Format::Unknown if starts_with_array(lines)? => *format = Format::Json(JsonReader::default()),
+                _ if !lines.advance_to_record().map_err(|what| InputError::at(lines.number, what))? => return Ok(None),
+                Format::Unknown if is_json(&lines.text) => {
+                    let mut json = JsonReader::default();
+                    let parsed = json.first(lines)?;
+                    *format = Format::Json(json);
+                    return Ok(Some((lines.number, parsed)));
+                }
+                Format::Unknown => *format = Format::Csv(Header::find(lines, &self.columns, &mut self.rule)?),
+                Format::Csv(header) => {
+                    let line = lines.number;
+                    let row = header.read(lines, &mut self.rule).map_err(|cause| InputError::at(line, cause))?;
+                    if let Some(row) = row {
+                        let parsed = record::check(row).map_err(|what| InputError::at(line, what))?;
+                        return Ok(Some((line, parsed)));
+                    }
+                }
+            }
         }
     }
 
-    fn read(&mut self, send: impl Fn(Batch) -> bool) -> Result<(), InputError> {
-        let lines = &mut self.lines;
-        let mut batch = Batch::default();
-        let mut header = None;
-        let mut is_first = true;
-        while lines.advance_to_record().map_err(|what| InputError { line: lines.number, what })? {
-            let line = lines.number;
-            let invalid = |what| InputError { line, what };
-            if is_first && lines.text.trim().contains('\r') {
-                let what = r"the lines end with CR alone; use `tr '\r' '\n' < FILE | mainstay import -`";
-                return Err(invalid(what.to_owned()));
-            }
-            if std::mem::take(&mut is_first) && !is_json(&lines.text) {
-                header = Some(Header::find(lines, &self.columns).map_err(invalid)?);
-                continue;
-            }
-            let parsed = match &mut header {
-                None => json::parse(&lines.text, time::now_us()),
-                Some(header) => match header.read(lines).map_err(invalid)? {
-                    Some(row) => record::check(row, time::now_us()),
-                    None => continue,
-                },
-            };
-            let ParsedLine { operation, lost } = parsed.map_err(invalid)?;
-            let Some(operation) = operation else {
-                batch.expired += 1;
-                continue;
-            };
-            if batch.is_full(&operation, &lost, self.size) && !send(std::mem::take(&mut batch)) {
-                return Ok(());
-            }
-            batch.lost = lost;
-            batch.add(line, operation);
-            if batch.lost.is_some() && batch.bytes > BATCH_BYTES_MAX as u64 {
-                return Err(invalid("these lines have the same field \"lost\", but no write is that large".to_owned()));
-            }
+    /// Returns the time until an expiry, or 0 if it has passed.
+    fn time_left_us(&mut self, line: u64, expiry_us: u64) -> Result<u64, Cause> {
+        let now_us = (self.clock)().map_err(Cause::NoTime)?;
+        // A machine without a battery can start in 1970, and so can its cluster.
+        if expiry_us < PLAUSIBLE_EXPIRY_US && now_us >= PLAUSIBLE_EXPIRY_US {
+            self.rule.check(line, Ambiguity::EarlyExpiry(expiry_us))?;
         }
-        if batch.records > 0 || batch.expired > 0 {
-            send(batch);
-        }
-        Ok(())
+        Ok(expiry_us.saturating_sub(now_us))
     }
+}
+
+/// An array can be one line of any length, so it must be recognized before a line is read.
+fn starts_with_array(lines: &mut LineReader) -> Result<bool, InputError> {
+    let first = lines.peek().map_err(|what| InputError::at(lines.number, what))?;
+    Ok(first == Some(b'['))
 }
 
 fn is_json(first_line: &str) -> bool {
@@ -80,120 +133,4 @@ fn is_json(first_line: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::super::lines::LINE_BYTES_MAX;
-    use super::record::{Operation, OperationKind};
-    use super::*;
-
-    fn batches(input: Vec<u8>, is_zstd: bool, records_max: usize) -> Vec<Result<Batch, InputError>> {
-        let lines = match LineReader::new(Box::new(std::io::Cursor::new(input)), is_zstd) {
-            Ok(lines) => lines,
-            Err(e) => return vec![Err(InputError { line: 1, what: e.to_string() })],
-        };
-        let reader = BatchReader { lines, columns: ColumnArgs::default(), size: BatchSize::of_records(records_max) };
-        let (tx, mut rx) = mpsc::channel(1);
-        std::thread::scope(|s| {
-            s.spawn(move || reader.run(&tx));
-            let mut all = Vec::new();
-            while let Some(b) = rx.blocking_recv() {
-                all.push(b);
-            }
-            all
-        })
-    }
-
-    fn put(key: &str, value: &str) -> Operation {
-        Operation {
-            key: key.into(),
-            kind: OperationKind::Put { value: value.into(), ttl: None, metadata: mainstay_client::Metadata::default() },
-        }
-    }
-
-    #[test]
-    fn deletes_stay_in_order_and_a_range_gets_its_own_batch() {
-        let lines = [
-            r#"{"key":"a","value":"1"}"#,
-            r#"{"key":"a","delete":true}"#,
-            r#"{"key":"b","end":"c","delete":true}"#,
-            r#"{"key":"a","end":"z","delete":true}"#,
-            r#"{"key":"","value":"2"}"#,
-        ];
-        let all = batches(lines.join("\n").into(), false, 100);
-        let operations: Vec<_> = all.into_iter().map(|b| b.unwrap().operations).collect();
-        let of = |key: &str, kind| vec![Operation { key: key.into(), kind }];
-        let range = |key, end: &str| of(key, OperationKind::DeleteRange(end.into()));
-        assert_eq!(operations, [of("a", OperationKind::Delete), range("b", "c"), range("a", "z"), vec![put("", "2")]]);
-    }
-
-    #[test]
-    fn batches_know_their_line_numbers() {
-        let text = "{\"key\":\"a\",\"value\":\"1\"}\n\n{\"key\":\"b\",\"value_base64\":\"Mg==\"}\r\n{\"key\":\"c\",\"value\":\"3\"}";
-        let all: Vec<_> = batches(text.into(), false, 2).into_iter().map(Result::unwrap).collect();
-        assert_eq!(all.len(), 2);
-        assert_eq!(all[0].operations, [put("a", "1"), put("b", "2")]);
-        assert_eq!((all[0].first_line, all[0].last_line, all[0].records, all[0].bytes), (1, 3, 2, 4));
-        assert_eq!((all[1].first_line, all[1].last_line, &all[1].operations[..]), (4, 4, &[put("c", "3")][..]));
-    }
-
-    #[test]
-    fn the_last_line_for_a_key_wins() {
-        let text =
-            "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\",\"value\":\"2\"}\n{\"key\":\"a\",\"value\":\"3\"}\n";
-        let all = batches(text.into(), false, 500);
-        let batch = all.into_iter().next().unwrap().unwrap();
-        assert_eq!((batch.operations.clone(), batch.records), (vec![put("a", "3"), put("b", "2")], 3));
-    }
-
-    #[test]
-    fn an_invalid_line_is_reported_and_its_batch_is_dropped() {
-        let good = "{\"key\":\"a\",\"value\":\"1\"}\n";
-        for (bad, says) in [
-            ("{\"key\":\"a\"}", "missing \"value\""),
-            ("{\"value\":\"a\"}", "missing \"key\""),
-            ("{\"key\":\"a\",\"value\":1}", "string"),
-            ("{\"key\":\"a\",\"vlaue\":\"1\"}", "unknown field `vlaue`"),
-            ("{\"key\":\"a\",\"value\":\"1\"", "EOF"),
-            ("nonsense", "column"),
-            ("{\"key\":\"a\",\"value_base64\":\"!\"}", "not base64"),
-            ("{\"key\":\"a\",\"value\":\"1\",\"ttl_ms\":0}", "greater than 0"),
-            ("[1]", "JSON array"),
-            ("{\"key\":\"a\",\"value\":\"1\",\"delete\":true}", "cannot have a value"),
-            ("{\"key\":\"b\",\"end\":\"b\",\"delete\":true}", "after"),
-            ("{\"key\":\"a\",\"value\":\"1\",\"end\":\"b\"}", "needs"),
-        ] {
-            let text = format!("{good}{good}{good}{bad}\n{good}");
-            let mut all = batches(text.into(), false, 2);
-            let error = all.pop().unwrap().unwrap_err();
-            assert_eq!(error.line, 4, "{bad}");
-            assert!(error.what.contains(says), "{bad}: {}", error.what);
-            assert!(all.len() <= 1 && all.iter().all(|b| b.as_ref().unwrap().last_line < 3), "{bad}");
-        }
-        let key = format!("{{\"key\":\"{}\",\"value\":\"\"}}", "k".repeat(65_536));
-        assert!(batches(key.into(), false, 2).pop().unwrap().unwrap_err().what.contains("the limit is 65535"));
-    }
-
-    #[test]
-    fn a_line_that_is_too_long_is_rejected() {
-        let all = batches(vec![b' '; LINE_BYTES_MAX + 2], false, 2);
-        assert!(all[0].as_ref().unwrap_err().what.contains("longer than"));
-    }
-
-    #[test]
-    fn zstd_is_detected_by_its_first_bytes() {
-        let text = "{\"key\":\"a\",\"value\":\"1\"}\n";
-        let packed = zstd::encode_all(text.as_bytes(), 0).unwrap();
-        assert_eq!(batches(packed.clone(), false, 2)[0].as_ref().unwrap().operations, [put("a", "1")]);
-        let mut cut = packed;
-        cut.truncate(cut.len() - 3);
-        assert!(batches(cut, true, 2)[0].as_ref().unwrap_err().what.contains("incomplete frame"));
-        assert!(batches(Vec::new(), false, 2).is_empty());
-    }
-
-    #[test]
-    fn a_batch_has_a_maximum_size() {
-        let big = "x".repeat(900 << 10);
-        let line = |k: &str| format!("{{\"key\":\"{k}\",\"value\":\"{big}\"}}\n");
-        let all = batches([line("a"), line("b")].concat().into(), false, 500);
-        assert_eq!(all.iter().map(|b| b.as_ref().unwrap().records).collect::<Vec<_>>(), [1, 1]);
-    }
-}
+mod tests;

@@ -1,7 +1,6 @@
 //! Checks the fields of a record, and converts them to an operation.
 
 use std::borrow::Cow;
-use std::sync::Once;
 use std::time::Duration;
 
 use mainstay_client::{Metadata, Write};
@@ -11,12 +10,12 @@ use serde::{Deserialize, Deserializer};
 
 use super::lost::LostWrite;
 use crate::connect::{check_key, check_value};
-use crate::output;
 
 /// The fields that both JSON Lines and CSV have.
 pub(super) const FIELDS: [&str; 7] = ["key", "key_base64", "value", "value_base64", "ttl_ms", "expiry_us", "delete"];
-/// A lower expiry is before 1974, but would be plausible in seconds or milliseconds.
-const PLAUSIBLE_EXPIRY_US: u64 = 100_000_000_000_000;
+/// The units of the two fields for an expiry. A name such as `expires` fits both.
+pub(super) const EXPIRY_UNITS: &str = "\"ttl_ms\" is the time left in milliseconds, so multiply seconds by 1,000, and \
+                                       \"expiry_us\" is a Unix time in microseconds, so multiply seconds by 1,000,000";
 
 /// Returns the field that an unknown name may be meant for.
 pub(super) fn resembled(name: &str) -> Option<&'static str> {
@@ -27,14 +26,11 @@ pub(super) fn resembled(name: &str) -> Option<&'static str> {
         .or_else(|| FIELDS.into_iter().find(|field| field.len() > 5 && strsim::damerau_levenshtein(field, &name) <= 1))
 }
 
-/// Returns advice on the units of an expiry field, or "" for other fields. A name such as `expires` fits both.
-pub(super) fn unit_of(field: &str) -> &'static str {
+/// Returns advice on the units of an expiry field, or "" for other fields.
+pub(super) fn unit_of(field: &str) -> String {
     match field {
-        "ttl_ms" | "expiry_us" => {
-            "; convert the numbers, too: \"ttl_ms\" is the time left in milliseconds, so multiply seconds by 1,000, and \
-             \"expiry_us\" is a Unix time in microseconds, so multiply seconds by 1,000,000"
-        }
-        _ => "",
+        "ttl_ms" | "expiry_us" => format!("; convert the numbers, too: {EXPIRY_UNITS}"),
+        _ => String::new(),
     }
 }
 
@@ -81,6 +77,13 @@ impl Operation {
         }
     }
 
+    /// Lets the key of a put expire after this many microseconds.
+    pub(super) const fn expire_after(&mut self, left_us: u64) {
+        if let OperationKind::Put { ttl, .. } = &mut self.kind {
+            *ttl = Some(Duration::from_millis(left_us.div_ceil(1000)));
+        }
+    }
+
     pub(super) const fn is_range(&self) -> bool {
         matches!(self.kind, OperationKind::DeleteRange(_))
     }
@@ -108,36 +111,50 @@ pub(super) struct Record<'a> {
     lost: Option<Box<LostWrite>>,
 }
 
-/// Deserializes a whole number. Also accepts `3600000.0`, as spreadsheets and similar programs write it.
+/// Parses a whole number. Also accepts `3600000.0` and `3.6E+06`, as spreadsheets and similar programs write it.
+pub(super) fn parse_whole_number(text: &str) -> Option<u64> {
+    /// Above this, a float no longer has every whole number.
+    const EXACT_MAX: f64 = (1u64 << 53) as f64;
+    let text = text.trim();
+    if text.contains(['e', 'E']) {
+        let number: f64 = text.parse().ok()?;
+        return ((0.0..=EXACT_MAX).contains(&number) && number.fract() == 0.0).then_some(number as u64);
+    }
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    whole.parse().ok().filter(|_| fraction.bytes().all(|digit| digit == b'0'))
+}
+
+/// Deserializes a whole number, which may be in a string.
 fn whole_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
-    let Some(number) = Option::<serde_json::Number>::deserialize(deserializer)? else { return Ok(None) };
-    let whole = number.as_u64().or_else(|| number.to_string().strip_suffix(".0")?.parse().ok());
-    whole.map(Some).ok_or_else(|| D::Error::custom(format!("{number} is not a whole number of at least 0")))
+    let Some(value) = Option::<serde_json::Value>::deserialize(deserializer)? else { return Ok(None) };
+    let whole = value.as_u64().or_else(|| parse_whole_number(value.to_string().trim_matches('"')));
+    whole.map(Some).ok_or_else(|| D::Error::custom(format!("{value} is not a whole number of at least 0")))
 }
 
 /// What a line asks for.
 pub(super) struct ParsedLine {
-    /// `None` if the record has expired.
-    pub(super) operation: Option<Operation>,
+    pub(super) operation: Operation,
+    /// When the key expires. The operation does not know that yet, because its time to live depends on the time of the cluster.
+    pub(super) expiry_us: Option<u64>,
     /// The lost write that the line is a part of.
     pub(super) lost: Option<Box<LostWrite>>,
 }
 
 /// Checks the fields of a record.
-pub(super) fn check(mut record: Record<'_>, now_us: u64) -> Result<ParsedLine, String> {
+pub(super) fn check(mut record: Record<'_>) -> Result<ParsedLine, String> {
     let lost = record.lost.take();
-    let operation = operation(record, now_us)?;
+    let expiry_us = record.expiry_us.filter(|us| *us != 0);
+    let operation = operation(record)?;
     let is_open =
         |op: &Operation| matches!(&op.kind, OperationKind::DeleteRange(end) if op.key.is_empty() || end.is_empty());
     // A script with unset variables writes such a line. The conditions of a lost write protect the newer keys.
-    if lost.is_none() && operation.as_ref().is_some_and(is_open) {
+    if lost.is_none() && is_open(&operation) {
         return Err("\"key\" or \"end\" is empty; to delete up to an end of the keyspace, use `mainstay delete --range START END --all`".to_owned());
     }
-    Ok(ParsedLine { operation, lost })
+    Ok(ParsedLine { operation, expiry_us, lost })
 }
 
-/// Returns the operation of a record, or `None` if the record has expired.
-fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operation>, String> {
+fn operation(parsed: Record<'_>) -> Result<Operation, String> {
     let key = bytes("key", parsed.key, parsed.key_base64)?;
     let has_end = parsed.end.is_some() || parsed.end_base64.is_some();
     if parsed.delete {
@@ -148,13 +165,13 @@ fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operation>, Strin
         }
         if !has_end {
             check_key(&key)?;
-            return Ok(Some(Operation { key, kind: OperationKind::Delete }));
+            return Ok(Operation { key, kind: OperationKind::Delete });
         }
         let end = bytes("end", parsed.end, parsed.end_base64)?;
         if !end.is_empty() && end <= key {
             return Err("\"end\" must be after \"key\"".to_owned());
         }
-        return Ok(Some(Operation { key, kind: OperationKind::DeleteRange(end) }));
+        return Ok(Operation { key, kind: OperationKind::DeleteRange(end) });
     }
     if has_end {
         return Err("\"end\" needs \"delete\":true".to_owned());
@@ -162,36 +179,19 @@ fn operation(parsed: Record<'_>, now_us: u64) -> Result<Option<Operation>, Strin
     let value = bytes("value", parsed.value, parsed.value_base64)?;
     check_key(&key)?;
     check_value(&value)?;
-    let ttl_ms = match (parsed.ttl_ms, parsed.expiry_us) {
+    let expires = match (parsed.ttl_ms, parsed.expiry_us) {
         (Some(_), Some(_)) => return Err("give only one of \"ttl_ms\" and \"expiry_us\"".to_owned()),
         (Some(0), None) => return Err("\"ttl_ms\" must be greater than 0".to_owned()),
-        (None, None | Some(0)) => None,
-        (Some(ms), None) => Some(ms),
-        (None, Some(at)) if at <= now_us => {
-            warn_of_unit(at);
-            return Ok(None);
-        }
-        (None, Some(at)) => Some((at - now_us).div_ceil(1000)),
+        (None, None | Some(0)) => false,
+        _ => true,
     };
     let lease = parsed.lease.map_or(Ok(0), |id| id.parse()).map_err(|_| "\"lease\" is not a decimal number")?;
-    if lease != 0 && ttl_ms.is_some() {
+    if lease != 0 && expires {
         return Err("a record cannot have both a lease and an expiry".to_owned());
     }
     let fields = bytes("metadata", None, Some(parsed.metadata_base64.unwrap_or_default()))?;
-    let ttl = ttl_ms.map(Duration::from_millis);
-    Ok(Some(Operation { key, kind: OperationKind::Put { value, ttl, metadata: Metadata { lease, fields } } }))
-}
-
-fn warn_of_unit(expiry_us: u64) {
-    static WARNED: Once = Once::new();
-    if expiry_us < PLAUSIBLE_EXPIRY_US {
-        let advice = "it is a Unix time in microseconds, so multiply seconds by 1,000,000, and milliseconds by 1,000";
-        WARNED.call_once(|| {
-            output::eprint(format!(
-                "warning: \"expiry_us\" {expiry_us} is before 1974, and such records are left out; {advice}"
-            ))
-        });
-    }
+    let ttl = parsed.ttl_ms.map(Duration::from_millis);
+    Ok(Operation { key, kind: OperationKind::Put { value, ttl, metadata: Metadata { lease, fields } } })
 }
 
 fn bytes(name: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -> Result<Vec<u8>, String> {
@@ -200,28 +200,5 @@ fn bytes(name: &str, text: Option<Cow<'_, str>>, base64: Option<Cow<'_, str>>) -
         (None, Some(b)) => unbase64(&b).ok_or_else(|| format!("\"{name}_base64\" is not base64")),
         (None, None) => Err(format!("missing \"{name}\"")),
         (Some(_), Some(_)) => Err(format!("give only one of \"{name}\" and \"{name}_base64\"")),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::json::parse;
-    use super::*;
-
-    #[test]
-    fn expiry_becomes_a_ttl() {
-        let line = |rest: &str| format!("{{\"key\":\"a\",\"value\":\"1\",{rest}}}");
-        let ttl_of = |o: Operation| match o.kind {
-            OperationKind::Put { ttl, .. } => ttl.map(|t| t.as_millis()),
-            other => panic!("{other:?}"),
-        };
-        let ttl = |rest: &str| parse(&line(rest), 1_000_000).map(|line| line.operation.map(ttl_of));
-        assert_eq!(ttl("\"ttl_ms\":5"), Ok(Some(Some(5))));
-        assert_eq!(ttl("\"ttl_ms\":3600000.0"), Ok(Some(Some(3_600_000))));
-        assert!(ttl("\"ttl_ms\":1.5").is_err());
-        assert_eq!(ttl("\"expiry_us\":1005000"), Ok(Some(Some(5))));
-        assert_eq!(ttl("\"expiry_us\":999"), Ok(None));
-        assert_eq!(ttl("\"expiry_us\":0"), Ok(Some(None)));
-        assert!(ttl("\"expiry_us\":1,\"ttl_ms\":1").is_err());
     }
 }

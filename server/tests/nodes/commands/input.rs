@@ -43,6 +43,9 @@ fn import_reads_the_files_of_editors_and_spreadsheets() {
         ok(&node, &["delete", "--all", "--yes"]);
     };
     check(lines.as_bytes(), &[]);
+    let array: Vec<_> = want.iter().map(|(k, v)| serde_json::json!({"key": k, "value": v})).collect();
+    check(&serde_json::to_vec_pretty(&array).unwrap(), &[]);
+    check(csv("Key,Value,Ttl Ms\rä😀,$,3.6E+06\r007,,\r").as_bytes(), &[]);
     check(&utf16(&lines, u16::to_le_bytes), &[]);
     check(&zstd::encode_all(&utf16(&lines, u16::to_be_bytes)[..], 0).unwrap(), &[]);
     check(&utf16(&csv("\u{feff}key\tvalue\r\nä😀\t$\r\n007\t"), u16::to_le_bytes), &[]);
@@ -63,10 +66,9 @@ fn import_names_what_it_cannot_read() {
     let node = start(&scratch, &[]);
     let file = scratch.join("file").display().to_string();
     for (bytes, says) in [
-        (&b"\x1f\x8b\x08\0"[..], "not UTF-8; `import` reads JSON Lines and CSV"),
-        (b"[\n{\"key\":\"a\",\"value\":\"1\"}\n]", "JSON array"),
-        (b"{\n\"key\":\"a\"\n}", "on one line"),
-        (b"{}\r{}\r", "CR alone"),
+        (&b"\x1f\x8b\x08\0"[..], "not UTF-8; `import` reads JSON Lines, JSON arrays and CSV"),
+        (b"[\n{\"key\":\"a\",\"value\":\"1\"}\n", "array is not closed"),
+        (b"{\n\"a\":\"1\"\n}", "maps keys to values"),
         (b"null\n", "the line is null"),
         (b"{\"key\":\"a\",\"value\":null}", "\"value\" is null"),
         (b"\xff\xfe{\0\0\xd8", "not UTF-8"),
@@ -79,7 +81,7 @@ fn import_names_what_it_cannot_read() {
         (b"key,value,ttl\na,1,3600\n", "in milliseconds, so multiply seconds by 1,000"),
         (b"key,value,expireat\na,1,1800000000\n", "multiply seconds by 1,000,000"),
         (b"{\"key\":\"a\",\"value\":\"1\",\"ttl\":3600}", "in milliseconds"),
-        (b"SQLite format 3\0\x10\0", "`import` reads JSON Lines and CSV"),
+        (b"SQLite format 3\0\x10\0", "`import` reads JSON Lines, JSON arrays and CSV"),
         (b"key|value\na|\"dark\" mode\n", "sqlite3 -csv"),
         (b"key,value,value\na,1,2\n", "twice"),
         (b"key,value\na,K\xf6ln\n", "line 2: the file is not UTF-8"),
@@ -97,35 +99,62 @@ fn import_names_what_it_cannot_read() {
 }
 
 #[test]
-fn import_names_the_lines_that_have_another_reading() {
+fn import_refuses_a_line_with_two_readings_unless_it_is_literal() {
     let scratch = Scratch::new();
     let node = start(&scratch, &[]);
     let file = scratch.join("file").display().to_string();
     for (text, value, says) in [
-        ("key|value\nb|1\na|\"dark\"\n", "dark", &["line 3", "quotes", "sqlite3 -csv"][..]),
-        (
-            "key\tvalue\na\tC:\\\\temp\nb\t\"x\"\nc\tx\\ny\n",
-            "C:\\\\temp",
-            &["line 2", "backslash", "FORMAT csv", "line 3", "line 4"],
-        ),
-        ("key,value\na,\\N\n", "\\N", &["line 2", "NULL"]),
-        ("key|value|note\na|1|\"x\nb|2|y\"\n", "1", &["line 2", "quotes"]),
-        ("key,value,expiry_us\na,2,\nb,1,1800000000\n", "2", &["1800000000", "microseconds"]),
-        ("key,value\na,\\x4142\n", "\\x4142", &["line 2", "value_base64"]),
-        ("| key | value |\n|-----|-------|\n| a | 3 |\n", "3", &["line 2", "dashes"]),
-        ("key,value,pttl\na,4,3600\n", "4", &["no key expires", "\"pttl\"", "milliseconds"]),
-        // These have only one reading.
-        ("key,value\nb,C:\\temp\na,\"\"\"dark\"\"\"\n", "\"dark\"", &[]),
-        ("\"key\"\t\"value\"\n\"a\"\t\"C:\\temp\"\n", "C:\\temp", &[]),
-        ("key\tvalue\tnote\na\tC:\\Users\\tom 5\"\t\"\\N\"\n", "C:\\Users\\tom 5\"", &[]),
+        ("key|value\nb|1\na|\"dark\"\n", "dark", "line 3: CSV removes the quotes"),
+        ("key\tvalue\na\tone\\ntwo\n", "one\\ntwo", "line 2: CSV keeps a backslash"),
+        ("key,value,expiry_us\na,2,\nb,1,1800000000\n", "2", "line 3: \"expiry_us\" 1800000000 is before 1974"),
+        ("key,value,pttl\na,4,3600\n", "4", "line 1: the CSV header has the unknown column \"pttl\""),
     ] {
         std::fs::write(&file, text).unwrap();
-        let out = run(&node, &["import", &file]);
-        let said = String::from_utf8_lossy(&out.stderr);
-        assert!(out.status.success() && says.iter().all(|part| said.contains(part)), "{text:?}: {said}");
-        assert_eq!(said.contains("warning"), !says.is_empty(), "{text:?}: {said}");
+        check_refusal(&run(&node, &["import", &file]), text, 1, &[says, "--literal"]);
+        assert_eq!(ok(&node, &["export"]), "");
+        let out = run(&node, &["import", &file, "--literal"]);
+        assert!(out.status.success() && String::from_utf8_lossy(&out.stderr).contains(says), "{text:?}: {out:?}");
         assert_eq!(ok(&node, &["get", "a"]), value);
+        ok(&node, &["delete", "--all", "--yes"]);
     }
+}
+
+#[test]
+fn the_summary_of_an_import_counts_the_records_that_have_no_key_of_their_own() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    let file = scratch.join("file").display().to_string();
+    std::fs::write(&file, "Report\nkey,value,expiry_us\na,1,\nb,1,1600000000000000\nc,1,\na,2,\n").unwrap();
+    let said = ok(&node, &["import", &file]);
+    for part in ["imported 3 records, 1 had expired", "1 record repeats the key", "ignored 1 line"] {
+        assert!(said.contains(part), "{said}");
+    }
+    let again = json(&["import", &file, "--if-absent", "--endpoints", &node.client], &[0]);
+    for (field, count) in [("records", 0), ("skipped", 3), ("expired", 1), ("repeated", 1), ("ignored_lines", 1)] {
+        assert_eq!(again[field], count, "{field}: {again}");
+    }
+}
+
+#[test]
+fn a_dry_run_reads_the_whole_file_and_writes_nothing() {
+    let scratch = Scratch::new();
+    let node = start(&scratch, &[]);
+    ok(&node, &["put", "kept", "1"]);
+    let file = scratch.join("file").display().to_string();
+    let rows: String = (0..500).map(|n| format!("k{n},1,\n")).collect();
+    let text = format!("key,value,delete\nkept,,true\n{rows}");
+    std::fs::write(&file, &text).unwrap();
+    assert!(ok(&node, &["import", &file, "--dry-run"]).starts_with("would import 501 records"));
+    let offline = json(&["import", &file, "--dry-run", "--endpoints", "127.0.0.1:1"], &[0]);
+    assert!(offline["records"] == 501 && offline["dry_run"] == true, "{offline}");
+    std::fs::write(&file, text + "last,\\N,\n").unwrap();
+    check_refusal(
+        &run(&node, &["import", &file, "--dry-run"]),
+        "the last line",
+        1,
+        &["line 503", "nothing was written"],
+    );
+    assert_eq!(ok(&node, &["scan", "--keys-only"]), "kept\n");
 }
 
 #[test]

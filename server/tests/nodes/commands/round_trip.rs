@@ -173,6 +173,6 @@ async fn the_import_of_a_killed_export_or_restore_fails() {
         source.wait().unwrap();
         pipe.read_to_end(&mut printed).unwrap();
         std::fs::write(&file, printed).unwrap();
-        check_refusal(&node.run(&["import", path]), args[0], 1, &["EOF"]);
+        check_refusal(&node.run(&["import", path]), args[0], 1, &["cut off", "keys are missing"]);
     }
 }

@@ -365,10 +365,12 @@ async fn what_cannot_be_brought_back_is_named() {
     until("the expiry", async || now_us(), |now| *now > expiry_us).await;
 
     let restored = site.restore(&["--to-lsn", &good.lsn.to_string(), "--prefix", "a/"]).await;
-    assert!(
-        said(&restored).contains("printed 2 keys") && said(&restored).contains("left out 1 key that"),
-        "{restored:?}"
-    );
+    assert!(said(&restored).contains("printed 3 keys"), "{restored:?}");
+    let scratch = Scratch::new();
+    let file = scratch.join("restored.jsonl").display().to_string();
+    std::fs::write(&file, &restored.stdout).unwrap();
+    let check = async || succeed(&["import", &file, "--dry-run", "--endpoints", &node.client]);
+    until("the expiry by the time of the cluster", check, |said| said.contains("2 records, 1 had expired")).await;
     let undone = node.run(&["undo", "--write", &bad.lsn.to_string(), "--yes"]);
     assert!(said(&undone).contains("a/short would have expired") || bad.commit_ts_us >= expiry_us, "{undone:?}");
     assert!(said(&undone).contains("a/leased was left as it is") && undone.status.code() == Some(3), "{undone:?}");

@@ -10,7 +10,7 @@ use super::{at, check_link, until_copied};
 use crate::etcd::{self, bytes, channel, prefix};
 use crate::support::load::{Load, Outcome};
 use crate::support::web::get;
-use crate::support::{BINARY, Cluster, OPEN, Scratch, TestNode, json, succeed, until};
+use crate::support::{BINARY, Cluster, OPEN, Scratch, TestNode, check_refusal, json, succeed, until};
 
 fn previous_release() -> PathBuf {
     let path = std::env::var_os("MAINSTAY_PREVIOUS_BINARY").expect("set MAINSTAY_PREVIOUS_BINARY; see tests/README.md");
@@ -171,4 +171,19 @@ async fn a_rolling_upgrade_keeps_the_stored_settings_and_the_copy_and_can_be_und
         assert!(get(node, "/metrics").1.contains("mainstay_rpo_objective_seconds 77"));
         until_copied(&endpoints, &copy, &[]).await;
     }
+}
+
+#[test]
+#[ignore = "needs the binary of the previous release"]
+fn an_import_into_the_previous_release_refuses_only_to_judge_an_expiry() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    node.binary = previous_release();
+    node.start();
+    let file = scratch.join("records.csv").display().to_string();
+    std::fs::write(&file, "key,value,ttl_ms\na,1,3600000\nb,2,\n").unwrap();
+    succeed(&["import", &file, "--endpoints", &node.client]);
+    std::fs::write(&file, "key,value,expiry_us\nc,1,4000000000000000\n").unwrap();
+    check_refusal(&node.run(&["import", &file]), "an expiry", 1, &["upgrade the primary"]);
+    assert_eq!(node.run(&["scan", "--keys-only"]).stdout, b"a\nb\n");
 }

@@ -1,8 +1,11 @@
 //! The time of a cluster whose machines have wrong clocks.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::process::Command;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::support::{Cluster, Scratch, TestNode, json, succeed, until, web, wrong_clock};
+use mainstay_client::{Client, Write};
+
+use crate::support::{BINARY, Cluster, PATIENCE, Scratch, TestNode, json, succeed, until, web, wrong_clock};
 
 /// Returns by how many minutes the time of a new write is ahead of the real time.
 async fn minutes_ahead(cluster: &Cluster) -> i64 {
@@ -95,4 +98,40 @@ async fn a_late_cluster_is_set_forward() {
         "only long, n and probe are left"
     );
     assert_eq!(increment(cluster.node(lead % 3 + 1)).await, first, "a retry gets the first response");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs faketime"]
+async fn commands_judge_expiry_by_the_time_of_the_cluster() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket]);
+    node.start();
+    let client = Client::builder().endpoints([&node.client]).timeout(PATIENCE).connect().unwrap();
+    client.write(Write::new().put_ttl("session", "1", Duration::from_secs(3600))).await.unwrap();
+    let expiry_us = async || client.get("session").await.unwrap().map(|entry| entry.expiry_us);
+    let expected_us = expiry_us().await.unwrap();
+    node.archived("first").await;
+    succeed(&["backup", "create", "--endpoints", &node.client]);
+    let lsn = client.lsn_at(0).await.unwrap().to_string();
+    node.archived("second").await;
+    let file = scratch.join("session.jsonl").display().to_string();
+    for offset in ["+2h", "-2h"] {
+        let run = |args: &[&str]| {
+            let mut command = Command::new(BINARY);
+            let out =
+                command.args(args).args(["--endpoints", &node.client]).envs(wrong_clock(offset)).output().unwrap();
+            assert!(out.status.success(), "{offset}: {out:?}");
+            out.stdout
+        };
+        let restored = run(&["restore", "--repository", &bucket, "--to-lsn", &lsn, "--prefix", "session"]);
+        std::fs::write(&file, restored).unwrap();
+        for args in [&["import", &file][..], &["undo", "session", "--to", &lsn, "--yes"]] {
+            client.put("session", "wrong").await.unwrap();
+            run(args);
+            let found_us = expiry_us().await;
+            let is_right = found_us.is_some_and(|us| us.abs_diff(expected_us) < PATIENCE.as_micros() as u64);
+            assert!(is_right, "{offset}: {args:?}: {found_us:?} instead of {expected_us}");
+        }
+    }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::etcd;
 use crate::support::web::{http, secure};
-use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until, write_jsonl};
+use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
 
 /// A cluster with TLS and the users `noisy` and `quiet`.
 struct Place {
@@ -167,7 +167,10 @@ async fn an_import_slows_down_to_the_quota() {
     place.quota("--in-flight 1").await;
     let file = |name: &str| place.scratch.join(name).display().to_string();
     let (records, token, ca) = (file("records.jsonl"), file("token"), file("certs/ca.crt"));
-    write_jsonl(records.as_ref(), &(0..100).map(|n| (n.to_string(), "v".to_owned())).collect());
+    // The first expiry needs the time of the cluster, and that request competes with the batches.
+    let line =
+        |n: u64| format!("{{\"key\":\"{n}\",\"value\":\"v\",\"expiry_us\":{}}}\n", if n < 80 { 0 } else { 1u64 << 52 });
+    std::fs::write(&records, (0..100).map(line).collect::<String>()).unwrap();
     std::fs::write(&token, &place.noisy).unwrap();
     // More batches are refused at once than the client may retry.
     let import = ["import", &records, "--batch-records", "1", "--parallel", "100", "--timeout", "60s"];
