@@ -86,7 +86,8 @@ async fn small_log_objects_arrive_in_order_and_as_fast_as_predicted() {
 async fn a_day_of_log_objects_arrives_within_half_a_minute() {
     let store = FarStore::default();
     let slices = junk(&store, 2_880, 100_000).await;
-    let objects = fetch_ahead(store.repository().access().await.unwrap(), slices);
+    // The junk stands for intact objects, which cause no reports.
+    let objects = fetch_ahead(store.repository().without_damage_reports().access().await.unwrap(), slices);
     let start = Instant::now();
     assert_eq!(objects.count().await, 2_880, "an error must not end the stream");
     assert!(start.elapsed() < Duration::from_secs(1), "a thirtieth of a day took {:?}", start.elapsed());

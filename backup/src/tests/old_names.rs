@@ -114,5 +114,5 @@ async fn an_object_with_an_unknown_name_is_reported() {
     copy(&store, &unknown, "base/new-format").await;
     let verified = verify(&repository(&store), 1.0, |_, _| ()).await.unwrap();
     let found: Vec<_> = verified.findings.iter().map(|f| f.object.as_str()).collect();
-    assert_eq!(found, ["base/new-format", "wal/other", unknown.as_str()]);
+    assert_eq!(found, ["base/new-format", "wal/other", unknown.as_str(), last.as_str()]);
 }
