@@ -191,12 +191,6 @@ impl Claimant {
         self.is_latest
     }
 
-    /// Whether the owner had been silent for the whole quiet time at the last poll.
-    #[must_use]
-    pub const fn is_owner_silent(&self) -> bool {
-        self.silence.is_complete
-    }
-
     fn drop_lost_fence(&mut self) {
         if let Some(fence) = self.fence.take_if(|fence| fence.is_lost() || self.machine.owned().is_none()) {
             fence.lose();

@@ -48,8 +48,6 @@ pub struct SilenceTimer {
     seen: VecDeque<(u64, Duration)>,
     /// The time of an overdue owner's last write, and the monotonic time since which the store has worked.
     works_since: Option<(u64, Duration)>,
-    /// Whether the write that `last_write` last described is older than the quiet time.
-    pub(super) is_complete: bool,
 }
 
 impl SilenceTimer {
@@ -90,7 +88,6 @@ impl SilenceTimer {
         let is_after_restore =
             written_us > lineage.began_us.saturating_add_signed(self.read(repository).await?.ahead_us);
         let mut quiet = self.age(repository, written_us, observed_at).await?;
-        self.is_complete = quiet >= scaled(QUIET_TIME);
         if may_return {
             quiet = scaled(QUIET_TIME).saturating_sub(self.time_left(repository, written_us, observed_at).await?);
         }
