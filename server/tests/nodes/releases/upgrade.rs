@@ -187,3 +187,47 @@ fn an_import_into_the_previous_release_refuses_only_to_judge_an_expiry() {
     check_refusal(&node.run(&["import", &file]), "an expiry", 1, &["upgrade the primary"]);
     assert_eq!(node.run(&["scan", "--keys-only"]).stdout, b"a\nb\n");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of the previous release"]
+async fn the_inventory_starts_again_after_a_prune_of_the_previous_release() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let verify = ["backup", "verify", "--repository", &bucket];
+    let verified = async || json(&verify, &[0, 4]);
+    let lose_oldest_base = || {
+        let bases = std::fs::read_dir(scratch.join("bucket/base")).unwrap();
+        std::fs::remove_file(bases.map(|entry| entry.unwrap().path()).min().unwrap()).unwrap();
+    };
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket]);
+    node.start();
+    for key in ["a", "b", "c"] {
+        node.archived(key).await;
+        succeed(&at(&node.client, "backup create"));
+    }
+    node.stop();
+
+    // No backup is old enough for a prune, so the test deletes one in its place.
+    lose_oldest_base();
+    json(&verify, &[4]);
+    std::fs::create_dir(scratch.join("bucket/damage")).unwrap();
+    let report = format!("bucket/damage/manifest_{}.{}", "0".repeat(64), "0".repeat(16));
+    std::fs::write(scratch.join(&report), "damaged\n").unwrap();
+    node.binary = previous_release();
+    node.args.extend(["--set", "backup.keep=7d"].map(String::from));
+    node.start();
+    let is_outdated = |result: &serde_json::Value| result["unchecked"].to_string().contains("older release has pruned");
+    until("a prune of the previous release", verified, is_outdated).await;
+    node.stop();
+    json(&verify, &[0]);
+    let older_verify = std::process::Command::new(previous_release()).args(verify).output().unwrap();
+    assert!(older_verify.status.success(), "{older_verify:?}");
+
+    node.binary = BINARY.into();
+    node.start();
+    until("a new start of the inventory", verified, |result| result["unchecked"].is_null()).await;
+    node.stop();
+    json(&verify, &[0]);
+    lose_oldest_base();
+    json(&verify, &[4]);
+}
