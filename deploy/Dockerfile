@@ -5,7 +5,7 @@
 #       mainstay server --listen 0.0.0.0:7400 --http-listen 0.0.0.0:7402 --advertise localhost --insecure
 # A node needs up to 60 s to archive its last writes when it stops. By default, Docker kills it after 10 s.
 
-FROM rust:1.95-slim-bookworm AS build
+FROM rust:1.100-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo install --locked --profile dist --path server --root /out

@@ -438,7 +438,7 @@ impl FaultStore {
 /// Counts a put or a delete. Returns an error if the store no longer accepts any.
 fn count_change(left: &AtomicUsize) -> object_store::Result<()> {
     let less = |n: usize| if n == usize::MAX { Some(n) } else { n.checked_sub(1) };
-    left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).map(drop).map_err(|_| unavailable())
+    left.try_update(Ordering::Relaxed, Ordering::Relaxed, less).map(drop).map_err(|_| unavailable())
 }
 
 pub(crate) fn unavailable() -> object_store::Error {

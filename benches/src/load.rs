@@ -126,9 +126,9 @@ where
 pub fn value(number: u64, bytes: usize) -> Vec<u8> {
     let mut value = vec![b'v'; bytes];
     let mut state = number.wrapping_add(1);
-    for word in value[..bytes / 2].chunks_exact_mut(8) {
+    for word in value[..bytes / 2].as_chunks_mut().0 {
         state = (state ^ (state >> 29)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        word.copy_from_slice(&state.to_le_bytes());
+        *word = state.to_le_bytes();
     }
     value
 }

@@ -22,7 +22,7 @@ use crate::nodes::CallKind;
 /// Maximum time for a status call.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to repair a table, including the transfer. If the node dies, keep-alives end the call earlier.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
+const REPAIR_TIMEOUT: Duration = Duration::from_hours(6);
 
 /// The progress of a base backup. The last message contains the ID of the backup.
 #[derive(Debug)]

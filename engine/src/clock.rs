@@ -64,8 +64,8 @@ impl SimClock {
 #[cfg(feature = "sim")]
 fn add(to: &std::sync::atomic::AtomicU64, by: u64) -> u64 {
     use std::sync::atomic::Ordering::SeqCst;
-    let sum = |now: u64| Some(now.saturating_add(by));
-    to.fetch_update(SeqCst, SeqCst, sum).unwrap_or_else(|now| now)
+    let sum = |now: u64| now.saturating_add(by);
+    to.update(SeqCst, SeqCst, sum)
 }
 
 #[cfg(feature = "sim")]

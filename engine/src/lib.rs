@@ -23,8 +23,8 @@
 //!
 //! The engine uses no async runtime, network, environment variables or logging. It returns errors and statistics instead.
 
-cfg_if::cfg_if! {
-    if #[cfg(unix)] {
+cfg_select! {
+    unix => {
         pub mod batch;
         pub mod clock;
         pub mod codec;
@@ -65,7 +65,8 @@ cfg_if::cfg_if! {
         pub use limits::Options;
         pub use lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
         pub use store::Durability;
-    } else {
+    }
+    _ => {
         compile_error!("Mainstay's nodes and `Db` need Linux or macOS. On Windows, use WSL; only `mainstay-client` builds without it.");
     }
 }

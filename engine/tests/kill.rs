@@ -47,7 +47,7 @@ fn child(dir: &Path, from: u64) {
     let store = Arc::new(Store::open_embedded(Env::real(), dir, &options()).unwrap());
     let _workers = store.start_background().unwrap();
     let mut out = std::io::stdout().lock();
-    for n in from.. {
+    for n in from..u64::MAX {
         let mut batch = Batch::new();
         batch.put(&n.to_be_bytes(), &value(n)).unwrap();
         // After a sync, the kernel protects the pages of the window again.

@@ -5,6 +5,6 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     mainstay_node::limit_retained_memory();
     // All TLS connections use the default provider of the process. Installing it fails only if there is one already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = mainstay_node::net::crypto_provider().install_default();
     mainstay_cli::main()
 }

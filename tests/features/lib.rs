@@ -4,3 +4,6 @@
 //! member, so `cargo build` and `cargo test --workspace` use the same sets. `tests/tidy` checks that.
 //!
 //! These features have no effect until a test calls their code. `cargo install` and `cargo build -p mainstay` leave them out.
+
+// Cargo warns of a dependency that no code names.
+use mainstay_tasks as _;

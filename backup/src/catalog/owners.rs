@@ -22,7 +22,7 @@ use crate::repository::spelling::{number, text, text_option};
 use crate::window::utc;
 
 /// For how long writes that a takeover has left behind are reported as a problem.
-const LEFT_BEHIND_FOR: Duration = Duration::from_secs(24 * 3600);
+const LEFT_BEHIND_FOR: Duration = Duration::from_hours(24);
 /// Ends [`OwnerDoc::pruned_with`]. Release 0.8.0 refuses a record with a new field, and overwrites this text when it prunes.
 const IN_INVENTORY: &str = "; in the inventory";
 

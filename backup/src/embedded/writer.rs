@@ -41,7 +41,7 @@ const SYNC_INTERVAL: Duration = Duration::from_millis(250);
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// For how long the warnings of a restore are reported.
-const WARNINGS_TIME: Duration = Duration::from_secs(24 * 3600);
+const WARNINGS_TIME: Duration = Duration::from_hours(24);
 /// Size to which objects grow while the archive is behind.
 const OBJECT_BYTES_MAX: usize = 16 << 20;
 const TAKEN_OVER: &str =

@@ -43,11 +43,15 @@ pub(crate) fn environment() -> Vec<(String, String)> {
         .collect()
 }
 
+/// The HTTP clients panic without a provider. One that the program has installed stays.
+#[allow(deprecated, reason = "rustls prefers aws-lc, a large C library; a program can install that as its default")]
+pub(crate) fn install_crypto_provider() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
 /// Returns the client for a URL. If `own` has variables for its store, they replace all of the environment.
 pub(super) fn open(url: &BucketUrl, own: &EnvVariables) -> Result<BucketClient> {
-    // The clients panic without a provider. One that the program has installed stays.
-    #[allow(deprecated, reason = "rustls prefers aws-lc, a large C library; a program can install that as its default")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    install_crypto_provider();
     let environment = environment();
     let mut versions = None;
     let (store, warnings) = match url.scheme() {
@@ -247,7 +251,7 @@ mod tests {
 
     #[test]
     fn variables_set_options_but_no_timeouts_for_transfers() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        install_crypto_provider();
         let variables = [
             ("AWS_PROXY_URL", "http://127.0.0.1:1\n"),
             ("AWS_TIMEOUT", "1s"),

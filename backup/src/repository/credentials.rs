@@ -256,7 +256,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_bearer_token_counts_as_credentials() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        crate::repository::client::install_crypto_provider();
         let builder = GoogleCloudStorageBuilder::new().with_bucket_name("bucket").with_bearer_token("token");
         let store = gs(builder).unwrap().build().unwrap();
         assert_eq!(store.credentials().get_credential().await.unwrap().bearer, "token");

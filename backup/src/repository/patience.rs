@@ -16,7 +16,7 @@ use crate::error::{Error, Result, StoreKind};
 use crate::repository::in_flight::REQUESTS_MAX;
 
 /// Time after which a read fails, if it or all reads have failed for this long.
-const WAIT_MAX: Duration = Duration::from_secs(15 * 60);
+const WAIT_MAX: Duration = Duration::from_mins(15);
 /// The pause after a failure doubles from the first value to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);

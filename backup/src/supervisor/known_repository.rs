@@ -180,7 +180,7 @@ mod tests {
 
     #[test]
     fn a_repository_is_known_by_its_url_with_its_endpoint() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        crate::repository::client::install_crypto_provider();
         let repository = Repository::open("s3://b/p?endpoint=http://127.0.0.1:1&region=eu").unwrap();
         let (first, copy) = (RepositoryRole::First(&repository), RepositoryRole::Copy(&repository));
         for (role, names, expected) in [

@@ -60,7 +60,7 @@ fn refuse_uploads(bucket: &Bucket, n: usize, answer: fn() -> Answer) -> Arc<Atom
     bucket.answer(move |request| {
         let less = |n: usize| n.checked_sub(1);
         let is_refused =
-            request.method == "PUT" && counted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok();
+            request.method == "PUT" && counted.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok();
         is_refused.then(answer)
     });
     left

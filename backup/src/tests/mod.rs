@@ -75,7 +75,7 @@ fn in_bucket(bucket: &Bucket, path: &str) -> Repository {
 
 /// Returns a repository like [`in_bucket`], with the credentials of `builder`. The bucket is also its metadata service.
 fn in_bucket_as(bucket: &Bucket, path: &str, builder: AmazonS3Builder) -> Repository {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    crate::repository::client::install_crypto_provider();
     let (url, endpoint) = (format!("s3://bucket/{path}"), bucket.endpoint());
     let (store, versions) = s3_with(builder.with_metadata_endpoint(&endpoint), &format!("{url}?endpoint={endpoint}"));
     let policy = RetryPolicy { retries: 0, ..RetryPolicy::default() };

@@ -18,7 +18,7 @@ use crate::{Merger, WriterId};
 const T2: TimelineId = TimelineId(0x72);
 const T3: TimelineId = TimelineId(0x73);
 const JUMP: u64 = 1 << 32;
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 fn recovery(timeline: TimelineId, parent: TimelineId, kept: u64) -> Recovery {
     Recovery { cluster: CLUSTER, timeline, parent, kept_lsn: Lsn(kept), ..Recovery::default() }

@@ -43,7 +43,7 @@ const FREEZES_FROM: u64 = 128 << 10;
 /// Target size of the records in a log object that is written again, in bytes.
 const OBJECT_BYTES: usize = 4 << 20;
 /// Time between two audits. A test restore and a base backup start one, too.
-pub const AUDIT_INTERVAL: Duration = Duration::from_secs(30 * 60);
+pub const AUDIT_INTERVAL: Duration = Duration::from_mins(30);
 /// Maximum time between two audits while the repository is damaged or audits fail.
 pub const SHORT_AUDIT_INTERVAL: Duration = Duration::from_secs(120);
 

@@ -18,7 +18,7 @@ const EARLY_INTERVAL: Duration = Duration::from_secs(300);
 /// Number of epochs after which a base backup is due. Each start of a database begins one.
 const EPOCHS_MAX: usize = 50;
 /// Time between two prunes. A new base backup starts one, too.
-pub const PRUNE_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+pub const PRUNE_INTERVAL: Duration = Duration::from_hours(6);
 /// Pause after a prune that failed, for example because a restore is running.
 const PRUNE_RETRY_PAUSE: Duration = Duration::from_secs(600);
 /// Pause after a prune that was not allowed to delete. A prune finds that out with its first requests.

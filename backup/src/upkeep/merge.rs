@@ -40,9 +40,9 @@ const GROUP_MAX: usize = LIST_PAGE / 2;
 /// Target size of the records in a merged object, in uncompressed bytes.
 const MERGED_BYTES: usize = 8 << 20;
 /// Age of a merged object at which the small ones are deleted. A restore that cannot create a pin has this time.
-const COPIES_STAY: Duration = Duration::from_secs(24 * 3600);
+const COPIES_STAY: Duration = Duration::from_hours(24);
 /// Age by which a merger that runs every hour has finished with an object.
-const OVERDUE: Duration = Duration::from_secs(36 * 3600);
+const OVERDUE: Duration = Duration::from_hours(36);
 /// Number of names to list at once.
 const LISTED: usize = 10 * LIST_PAGE;
 /// Number of names to list at once if each listing reads all names of an epoch, as in a directory.

@@ -41,7 +41,7 @@ use crate::upkeep::retention::{RetentionPolicy, decide};
 
 /// Age until which an object stays although nothing needs it. An interrupted backup may have uploaded it, and then the
 /// next one does not have to.
-const UNUSED_AGE: Duration = Duration::from_secs(24 * 3600);
+const UNUSED_AGE: Duration = Duration::from_hours(24);
 /// Maximum number of objects to find before deleting them.
 const FOUND_MAX: usize = 100_000;
 

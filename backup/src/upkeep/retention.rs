@@ -22,7 +22,7 @@ use crate::timers::scaled;
 
 /// Added to the time in which any moment can be restored. So a restore with credentials that only allow reading, which
 /// cannot create a pin, has at least this time.
-pub(super) const GRACE: Duration = Duration::from_secs(24 * 3600);
+pub(super) const GRACE: Duration = Duration::from_hours(24);
 
 /// Time without a new base backup or log object after which a timeline counts as abandoned. It does not if the last one is
 /// still within the time in which any moment can be restored.

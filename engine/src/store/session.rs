@@ -32,8 +32,8 @@ impl WriteId {
         let mut batch = Batch::new();
         if self.session != 0 {
             let mut data = [0; 24];
-            for (part, n) in data.chunks_exact_mut(8).zip([self.sequence, epoch.0, ts.0]) {
-                part.copy_from_slice(&n.to_le_bytes());
+            for (part, n) in data.as_chunks_mut().0.iter_mut().zip([self.sequence, epoch.0, ts.0]) {
+                *part = n.to_le_bytes();
             }
             // Earlier versions ignore the metadata.
             let request = self.request.to_le_bytes();

@@ -229,7 +229,7 @@ impl BlockCache {
     /// Reserves memory for reading ahead. Returns false if the maximum is reached.
     pub(super) fn reserve_run(&self, bytes: u64) -> bool {
         let more = |held: u64| held.checked_add(bytes).filter(|sum| *sum <= self.runs_most);
-        self.runs.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
+        self.runs.try_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
     pub(super) fn release_run(&self, bytes: u64) {

@@ -107,8 +107,7 @@ fn built(keys: u64, origin: Origin) -> Vec<u8> {
         for k in 0..keys {
             let key = format!("\u{1}key-{k:05}");
             let value = envelope(b"value", (k % 3 == 0).then_some(CommitTs(k)));
-            for (lsn, value) in [(Lsn(2 * k + 2), Some(value.as_slice()).filter(|_| k % 5 > 0)), (Lsn(1), Some(&value))]
-            {
+            for (lsn, value) in [(Lsn(2 * k + 2), (k % 5 > 0).then_some(value.as_slice())), (Lsn(1), Some(&value))] {
                 let entry = EntryRef { key: key.as_bytes(), lsn, value };
                 let by = Lsn(lsn.0 + 1);
                 if origin == Origin::History { b.add_superseded(entry, by) } else { b.add(entry) }.ok()?;
@@ -174,7 +173,7 @@ fn data_block_seeds() -> Vec<Vec<u8>> {
                 let key = format!("\u{1}a shared prefix {k:03} and more behind");
                 // The long value is only used once, because it makes the corpus large.
                 let value = if k == 0 { value.as_slice() } else { b"short" };
-                b.push(EntryRef { key: key.as_bytes(), lsn: Lsn(90 + k), value: Some(value).filter(|_| k % 4 < 3) });
+                b.push(EntryRef { key: key.as_bytes(), lsn: Lsn(90 + k), value: (k % 4 < 3).then_some(value) });
             }
             b.write(&mut out);
             out

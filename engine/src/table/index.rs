@@ -142,7 +142,7 @@ impl Index {
         rest_ends.shrink_to_fit();
         let shared = first.get(..shared).unwrap_or_default().to_vec();
         let offsets = Offsets::of(offsets);
-        let ends_of_groups = |h: &[u64]| h.chunks_exact(GROUP).filter_map(|g| g.last().copied()).collect::<Vec<_>>();
+        let ends_of_groups = |h: &[u64]| h.as_chunks::<GROUP>().0.iter().map(|[.., last]| *last).collect::<Vec<_>>();
         let group_ends = ends_of_groups(&heads);
         let far_ends = ends_of_groups(&group_ends);
         Ok(Self { shared, heads, group_ends, far_ends, head_lens, rests, rest_ends, offsets })

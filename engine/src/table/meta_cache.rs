@@ -189,7 +189,7 @@ impl MetaCache {
     pub(super) fn pin(&self, bytes: u64, needed: bool) -> bool {
         let most = self.bounds.map_or(u64::MAX, |b| if needed { b.most } else { 0 });
         let more = |pinned: u64| pinned.checked_add(bytes).filter(|sum| *sum <= most);
-        self.pinned.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
+        self.pinned.try_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
     pub(super) fn unpin(&self, bytes: u64) {

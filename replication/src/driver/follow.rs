@@ -85,7 +85,11 @@ impl Driver {
 
     /// Returns the lock under which `primary` may change the local log, if this node still accepts that primary.
     fn lock_log_for(&self, epoch: Epoch, primary: PeerId) -> Option<MutexGuard<'_, Epoch>> {
-        let voted = Some(self.append_lock()).filter(|_| self.accepts(epoch, primary))?;
+        // The lock comes first, so that no vote can follow the check.
+        let voted = self.append_lock();
+        if !self.accepts(epoch, primary) {
+            return None;
+        }
         assert!(epoch >= *voted, "the primary of epoch {epoch} changes the log after a vote in epoch {voted} [I5]");
         Some(voted)
     }

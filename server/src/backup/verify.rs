@@ -130,7 +130,7 @@ async fn archived_by_cluster(
     let archive = status.archive.as_ref()?;
     let is_same =
         archive.address == repository.address() || archive.address.is_empty() && archive.repository == repository.url();
-    Some((parse_timeline(&status.timeline).ok()?, Lsn(archive.archived_lsn))).filter(|_| is_same)
+    is_same.then_some((parse_timeline(&status.timeline).ok()?, Lsn(archive.archived_lsn)))
 }
 
 fn text(o: &VerifyReport<'_>) -> String {

@@ -23,7 +23,7 @@ use crate::failure::usage;
 use crate::{GlobalArgs, connect, output};
 
 /// The default of `--recovery-timeout`.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Options of `chaos`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]

@@ -23,7 +23,7 @@ pub(super) struct Holder {
 
 impl Holder {
     pub(super) fn this_process() -> Self {
-        Self { host: System::host_name(), pid: std::process::id(), started: time::utc_seconds(time::now_us()) }
+        Self { host: System::host_name().ok(), pid: std::process::id(), started: time::utc_seconds(time::now_us()) }
     }
 
     /// Returns the holder of a lock, unless another kind of client has written the key, or it is gone by now.

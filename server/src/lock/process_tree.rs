@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use mainstay_status::format::escape;
-use rustix::process::{Resource, Signal, getrlimit, kill_process, setrlimit};
+use rustix::process::{Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use sysinfo::{Pid, Process, ProcessRefreshKind, ProcessStatus, ProcessesToUpdate, System};
 use tokio::time::{Instant, sleep_until};
@@ -47,10 +47,7 @@ impl ProcessTree {
         );
         let root = std::process::id();
         let mut tree = Self { root, members: [root].into(), excluded: BTreeSet::new() };
-        // `sysinfo` raises this limit at its first use, and the children would inherit that.
-        let open_files = getrlimit(Resource::Nofile);
         tree.excluded = tree.running().iter().map(|member| member.pid).collect();
-        setrlimit(Resource::Nofile, open_files)?;
         ensure!(!tree.members.is_empty(), "cannot list the processes, so the command could not be ended; mount /proc");
         tree.members.retain(|pid| *pid == root);
         Ok(tree)
@@ -90,7 +87,11 @@ impl ProcessTree {
     /// Returns the members that have not ended, except the root. Parents come before their children, so that a script
     /// does not go on when its current command is killed.
     pub(super) fn running(&mut self) -> Vec<Member> {
-        let mut system = System::new();
+        // This fails only on a system that `sysinfo` does not support, where `of_later_children` has refused.
+        let Ok(mut system) = System::new() else {
+            self.members.clear();
+            return Vec::new();
+        };
         system.refresh_processes_specifics(ProcessesToUpdate::All, true, ProcessRefreshKind::nothing().without_tasks());
         let all: HashMap<_, _> = system.processes().iter().map(|(pid, process)| (pid.as_u32(), process)).collect();
         let parent = |pid: &u32| all.get(pid)?.parent().map(Pid::as_u32);

@@ -46,7 +46,7 @@ pub fn secure(
 
 /// Sends one request on a new connection. It blocks, also in an asynchronous test.
 fn send(client: ClientBuilder, method: &str, url: &str, headers: &[&str], body: &[u8]) -> (u16, String, Vec<u8>) {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = mainstay_node::net::crypto_provider().install_default();
     let client = client.no_proxy().redirect(redirect::Policy::none()).http1_only().timeout(PATIENCE).build().unwrap();
     let mut request = client.request(method.parse().unwrap(), url).header("content-length", body.len());
     for (name, value) in headers.iter().map(|header| header.split_once(':').unwrap()) {

@@ -106,7 +106,6 @@ impl Bucket {
         Self::listen(Arc::clone(&self.0.contents))
     }
 
-    #[expect(clippy::expect_used, reason = "no test can continue without its bucket")]
     fn listen(contents: Arc<Mutex<Contents>>) -> Self {
         let bound = TcpListener::bind("127.0.0.1:0").and_then(|l| Ok((l.local_addr()?.port(), l)));
         let (number, listener) = bound.expect("a free port");

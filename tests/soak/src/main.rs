@@ -196,6 +196,7 @@ fn main() -> ExitCode {
 fn run() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
     let binaries = Arc::new(Binaries::prepare(args.binary.clone(), args.old.clone())?);
+    #[expect(deprecated, reason = "the nodes use the same provider")]
     let _ = rustls::crypto::ring::default_provider().install_default();
     let soak = Soak { args, binaries, tally: Mutex::default() };
     let ended = tokio::runtime::Runtime::new()?.block_on(async {

@@ -22,7 +22,7 @@ use crate::names::ObjectName;
 use crate::repository::credentials::read_body;
 
 /// Time for which a signature is valid. S3 allows the clocks of other requests to differ by as much.
-const SIGNED_FOR: Duration = Duration::from_secs(15 * 60);
+const SIGNED_FOR: Duration = Duration::from_mins(15);
 /// Maximum size of a response. A page has 1,000 names of up to 1 KiB.
 const BODY_BYTES_MAX: usize = 16 << 20;
 /// Codes with which stores say that an object has no lock, or that its bucket supports none.

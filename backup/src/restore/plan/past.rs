@@ -157,7 +157,6 @@ pub(crate) async fn check_whole(
 
 /// Looks for a time up to `latest` as of which a restore to `target` can be planned with as many writes as possible, and its base backup
 /// is there. Returns that time with its plan. After a minute, it returns the best one so far.
-#[must_use]
 pub fn last_intact<'a>(
     repository: &'a Repository,
     latest: CommitTs,

@@ -179,7 +179,7 @@ impl OldRepository {
                 FenceDoc { format, cluster, number, process, node, timeline, epoch, start_lsn, start_ts, start_chain };
             self.put_document(ObjectName::Fence(number), &fence, created_us);
             let own = || bases.iter().filter(|(own, _)| *own == timeline).map(|(_, base)| *base);
-            let end = Some(prev.into()).filter(|_| parent.is_none() && number > 1);
+            let end = (parent.is_none() && number > 1).then(|| prev.into());
             let record =
                 OwnerDoc { format, fence, end, is_compared: true, earlier: earlier.clone(), ..OwnerDoc::default() };
             // Each base backup adds a version, and so does the audit after it.

@@ -210,6 +210,6 @@ fn a_short_run_audits_and_prunes_when_that_is_due() {
     clock.advance(Duration::from_secs(3600));
     assert_eq!((run("9d")[0], bucket.names("p/base/").len()), (true, 2));
     assert_eq!(run("9d"), [false, false]);
-    clock.advance(Duration::from_secs(7 * 3600));
+    clock.advance(Duration::from_hours(7));
     assert_eq!(run("9d"), [true, true]);
 }

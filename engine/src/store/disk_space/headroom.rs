@@ -77,7 +77,7 @@ impl Store {
     /// Uses up `bytes` of what may be written without a measurement. Returns whether that much was left.
     fn take_allowance(&self, bytes: u64) -> bool {
         let take = |allowed: u64| allowed.checked_sub(bytes);
-        self.headroom.allowed_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        self.headroom.allowed_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
     /// Counts records from the primary, which are never rejected here. So a replica knows at once when its disk is full.
@@ -128,7 +128,7 @@ impl Store {
             return Ok(());
         }
         let take = |used: u64| Some(used + bytes).filter(|used| *used <= self.space.segment_bytes_max() / GRACE_PART);
-        let taken = self.headroom.grace_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take);
+        let taken = self.headroom.grace_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         taken.map(drop).map_err(|_| self.space.write_refusal(Shortage { needed, ..room }))
     }
 

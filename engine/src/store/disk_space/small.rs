@@ -159,7 +159,7 @@ impl Store {
         }
         let (in_history, in_main) = self.tree.history_bytes(enough)?;
         let bytes = in_history + self.space.gain_of(in_main);
-        *estimate = Some((applied, bytes)).filter(|_| bytes < enough);
+        *estimate = (bytes < enough).then_some((applied, bytes));
         Ok(bytes)
     }
 

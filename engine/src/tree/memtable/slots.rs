@@ -47,7 +47,7 @@ fn head(key: &[u8], prefix: usize) -> u64 {
 
 pub(super) fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     // Compare eight bytes at a time first, because keys can share up to 64 KiB.
-    let words = a.chunks_exact(8).zip(b.chunks_exact(8)).take_while(|(a, b)| a == b).count() * 8;
+    let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0).take_while(|(a, b)| a == b).count() * 8;
     let rest = a.iter().skip(words).zip(b.iter().skip(words));
     words + rest.take_while(|(a, b)| a == b).count()
 }

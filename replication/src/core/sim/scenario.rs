@@ -455,7 +455,7 @@ fn change(w: &mut World, fault: Fault, i: usize, primaries: &[usize]) {
             }
         }
         Fault::HandOver => {
-            let to = Some(w.nodes[i].start.node).filter(|_| w.chance(50));
+            let to = w.chance(50).then_some(w.nodes[i].start.node);
             primaries.iter().for_each(|i| w.event(*i, Event::HandOver { to, patience: Duration::ZERO }));
         }
         _ => {}

@@ -82,7 +82,7 @@ fn delete(batch: &mut Batch, key: &[u8]) -> Result<(), Failure> {
 /// Returns a new token, or another secret of the same strength.
 pub(crate) fn secret() -> Result<String, Failure> {
     let mut secret = [0; 32];
-    let random = rustls::crypto::ring::default_provider().secure_random.fill(&mut secret);
+    let random = crate::net::crypto_provider().secure_random.fill(&mut secret);
     random.map_err(|_| Failure::not_ready("the system returns no random numbers"))?;
     Ok(format!("{TOKEN_PREFIX}{}", blake3::Hash::from_bytes(secret).to_hex()))
 }

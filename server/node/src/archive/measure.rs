@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::evidence::EvidenceCollector;
 use super::term::OwnerSession;
 
-const MEASURE_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+const MEASURE_INTERVAL: Duration = Duration::from_hours(24);
 /// Pause after a measurement that failed or was too small, unless the backups have doubled since.
 const MEASURE_RETRY_PAUSE: Duration = Duration::from_secs(600);
 const MEASURE_MEMORY: u64 = 64 << 20;

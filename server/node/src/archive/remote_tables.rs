@@ -24,7 +24,7 @@ use crate::host::Host;
 
 /// Time after an instant restore in which primaries offer its base backup. A node that joins later replaces or extends a cluster that
 /// works, and should not vote before it has all data.
-const OFFER_FOR: Duration = Duration::from_secs(24 * 3600);
+const OFFER_FOR: Duration = Duration::from_hours(24);
 
 /// Gives the driver access to the tables in this node's repository.
 #[derive(Debug)]

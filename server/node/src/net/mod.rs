@@ -37,7 +37,7 @@ pub use reply_budget::{ReplyBudget, ReplyMemoryGuard};
 pub use reservations::MemoryReservation;
 pub use serve::{Http2Options, grpc_timeout, serve};
 pub use tls::read;
-pub use tls::{Pem, Tls, TlsFiles};
+pub use tls::{Pem, Tls, TlsFiles, crypto_provider};
 pub use validity::CertificateValidity;
 
 /// Maximum size of a message in bytes. The largest batch must fit.

@@ -262,8 +262,15 @@ impl Tls {
     }
 }
 
+/// Returns the cryptography for all TLS connections and secrets of the program.
+#[must_use]
+#[expect(deprecated, reason = "rustls prefers aws-lc, a large C library that each build would have to compile")]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 fn load(pem: &Pem, version: u64) -> anyhow::Result<LoadedCertificate> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(crypto_provider());
     let chain = certificates(&pem.cert).context("the certificate file is malformed")?;
     let mut roots = RootCertStore::empty();
     for root in certificates(&pem.ca).context("the file of the CA is malformed")? {

@@ -277,7 +277,7 @@ async fn new_client() -> Result<reqwest::Client, HookError> {
     let builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).pool_max_idle_per_host(0);
     // Reading the certificates of the system blocks.
     let built = spawn_blocking(|| {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = crate::net::crypto_provider().install_default();
         builder.build()
     });
     let client = built.await.ok().and_then(Result::ok);

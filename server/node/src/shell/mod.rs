@@ -47,7 +47,6 @@ const PROMOTED: &str = "promoted";
 ///
 /// # Errors
 /// The reason why the node cannot start or cannot continue, as a sentence for the operator.
-#[must_use]
 pub fn run(config: Config) -> LocalBoxFuture<'static, anyhow::Result<()>> {
     Box::pin(run_until_signal(config))
 }

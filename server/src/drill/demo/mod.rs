@@ -23,7 +23,7 @@ use view::{View, table};
 /// Writes per second. Low, so that the demo leaves the machine usable and fills its disk slowly.
 const WRITES_PER_SECOND: u32 = 100;
 /// The demo ends after this time, because its data only grows.
-const TIME_MAX: Duration = Duration::from_secs(30 * 60);
+const TIME_MAX: Duration = Duration::from_mins(30);
 
 /// Try a cluster of three nodes on this machine, and break it
 #[derive(Debug, Args)]

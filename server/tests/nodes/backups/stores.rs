@@ -7,9 +7,9 @@ use mainstay_bucket::{Answer, Bucket, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use crate::support::stores::no_cloud;
 use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, succeed, until};
@@ -35,7 +35,7 @@ fn says(url: &str, variables: &[(&str, &str)], code: i32, texts: &[&str]) {
 async fn with_tls(bucket: &Bucket, scratch: &Scratch, name: &str) -> u16 {
     let chain = vec![CertificateDer::from_pem_file(scratch.join(&format!("{name}.crt"))).unwrap()];
     let key = PrivateKeyDer::from_pem_file(scratch.join(&format!("{name}.key"))).unwrap();
-    let config = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    let config = ServerConfig::builder_with_provider(Arc::new(mainstay_node::net::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).unwrap()));
     let (listener, plain) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), bucket.endpoint().replace("http://", ""));

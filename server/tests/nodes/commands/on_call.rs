@@ -72,7 +72,7 @@ impl<'a> Load<'a> {
         let client = client(self.0, &add_user(self.0, user, "read-write", &[]).await);
         let (rounds, mut done) = tokio::sync::watch::channel(0);
         self.1.spawn(async move {
-            for n in 1.. {
+            for n in 1..u64::MAX {
                 work(client.clone(), n).await;
                 rounds.send_replace(n);
                 tokio::time::sleep(Duration::from_millis(pause_ms)).await;

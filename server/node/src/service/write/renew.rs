@@ -37,7 +37,7 @@ impl Service {
     ) -> Result<SessionExtensionGuard<'a>, Failure> {
         store.prolong_sessions(skipped);
         let extension = SessionExtensionGuard(store);
-        let mut next = Some(0).filter(|_| !skipped.is_zero());
+        let mut next = (!skipped.is_zero()).then_some(0);
         while let Some(first) = next {
             let renew = |newest: &Newest| renew(newest, first, store.session_expiry(newest.time()));
             let done = block_in_place(|| store.transact(WriteId::default(), epoch, renew));

@@ -19,7 +19,7 @@ use crate::service::{Failure, lease};
 /// Maximum wait for an acknowledgement if the client does not set a timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum timeout that a client can set.
-const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
+const TIMEOUT_MAX: Duration = Duration::from_hours(24);
 /// Maximum number of increments in a write. Other writers wait while the numbers are read.
 const INCREMENTS_MAX: usize = 100;
 
