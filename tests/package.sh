@@ -17,8 +17,8 @@ for dir in engine tasks replication backup proto client server/status server/dri
     server) name=mainstay library=mainstay_cli ;;
     *) library=${name//-/_} ;;
   esac
-  library=$(grep -o "[^\"]*/deps/lib$library-[0-9a-f]*\.rlib" "$out/built" | sed -n 1p)
-  list=${library/deps\/lib/deps/}
+  library=$(grep -o "[^\"]*/lib$library-[0-9a-f]*\.rlib" "$out/built" | sed -n 1p)
+  list=${library%/*}/${library##*/lib}
   files=$(sed -n "s|^$dir/\(.*\):$|\1|p" "${list%.rlib}.d")
   [ -n "$files" ]
   for file in $files; do

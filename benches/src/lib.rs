@@ -10,7 +10,7 @@ pub mod usage;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -36,16 +36,24 @@ pub fn binary() -> anyhow::Result<PathBuf> {
         return Ok(path.into());
     }
     let mut build = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
-    build.args(["build", "--release", "-p", "mainstay", "--bin", "mainstay"]);
+    build.args([
+        "build",
+        "--release",
+        "-p",
+        "mainstay",
+        "--bin",
+        "mainstay",
+        "--message-format=json-render-diagnostics",
+    ]);
     // Remove the variables that cargo set for this process. Otherwise, build scripts would run again.
     for (name, _) in std::env::vars().filter(|(n, _)| n.starts_with("CARGO_PKG_") || n.starts_with("CARGO_MANIFEST_")) {
         build.env_remove(name);
     }
-    let status = build.env_remove("LD_LIBRARY_PATH").status()?;
-    ensure!(status.success(), "the server does not build");
-    let exe = std::env::current_exe()?;
-    let dir = exe.ancestors().nth(2).context("no target directory")?;
-    Ok(dir.join("mainstay"))
+    let built = build.env_remove("LD_LIBRARY_PATH").stderr(Stdio::inherit()).output()?;
+    ensure!(built.status.success(), "the server does not build");
+    let messages = serde_json::Deserializer::from_slice(&built.stdout).into_iter::<serde_json::Value>();
+    let path = messages.map_while(Result::ok).find_map(|message| Some(message["executable"].as_str()?.into()));
+    path.context("Cargo has not named the binary")
 }
 
 /// Running nodes of Mainstay or of another system. They are killed on drop.
