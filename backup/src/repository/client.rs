@@ -76,6 +76,8 @@ pub(super) fn open(url: &BucketUrl, own: &EnvVariables) -> Result<BucketClient> 
             }
             let (options, warnings) = client_options(variables, "GOOGLE_");
             let builder = builder.with_url(url.bucket()).with_client_options(options).with_retry(retry());
+            // Deletes in batches use Google's JSON API, which no test of ours covers.
+            let builder = builder.with_disable_bulk_delete(true);
             let store = credentials::gs(builder).and_then(GoogleCloudStorageBuilder::build);
             (prefixed(store.map_err(|e| url.invalid(credentials::explain_gs(&e)))?, url), warnings)
         }
