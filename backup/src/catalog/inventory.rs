@@ -9,15 +9,17 @@ use std::collections::BTreeMap;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use mainstay_engine::{Lsn, TimelineId};
+use mainstay_engine::{ClusterId, Lsn, TimelineId};
 
 use super::end::archived_lsn;
+use super::owners::OwnershipState;
 use super::{PARALLEL_READS, split_object_error, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ENTRIES_PER_GROUP, ListingScope, ObjectName};
 use crate::repository::access::{Access, CreateResult};
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::listing::LIST_PAGE;
+use crate::repository::remembered::DocumentCache;
 use crate::repository::{Repository, read_document};
 use crate::restore::remote::INSTANT_POINT;
 use contents::EntryDoc;
@@ -170,8 +172,15 @@ async fn whole_before(repository: &Repository, number: u64) -> Result<Change> {
 async fn present(repository: &Repository) -> Result<Items> {
     let access = repository.access().await?;
     let (objects, (timelines, _)) = futures::try_join!(present_objects(&access), access.list_logs())?;
-    let logs = stream::iter(timelines).map(|timeline| present_log(repository, timeline)).buffered(PARALLEL_READS);
-    let log: Vec<_> = logs.try_collect().await?;
+    let cluster = repository.verify_owner(None).await?.cluster;
+    let owner = OwnershipState::read(&access, cluster, &DocumentCache::default()).await?.owner;
+    let earlier = owner.map(|owner| owner.earlier).unwrap_or_default();
+    let log_of = |timeline| {
+        // Without this hint, the search for the end of an old timeline reads all base backups since then.
+        let end = earlier.iter().find(|earlier| earlier.timeline == timeline).and_then(|earlier| earlier.end);
+        present_log(repository, cluster, timeline, end.map_or(Lsn::ZERO, |end| end.lsn))
+    };
+    let log: Vec<_> = stream::iter(timelines).map(log_of).buffered(PARALLEL_READS).try_collect().await?;
     Ok(Items { objects: objects.into_iter().collect(), log: log.into_iter().flatten().collect() })
 }
 
@@ -181,11 +190,16 @@ async fn present_objects(access: &Access) -> Result<Vec<ObjectName>> {
     Ok(bases.iter().chain(&points).map(|listed| listed.name).filter(is_listed_by_name).collect())
 }
 
-async fn present_log(repository: &Repository, timeline: TimelineId) -> Result<Option<LogRange>> {
+/// `known` is a record that was archived, or zero.
+async fn present_log(
+    repository: &Repository,
+    cluster: ClusterId,
+    timeline: TimelineId,
+    known: Lsn,
+) -> Result<Option<LogRange>> {
     let (oldest, has_more) = oldest_log(&repository.access().await?, timeline).await?;
     let Some(oldest) = oldest.filter(|_| has_more) else { return Ok(oldest) };
-    let cluster = repository.verify_owner(None).await?.cluster;
-    let end = split_object_error(archived_lsn(repository, cluster, timeline, Lsn::ZERO).await)?;
+    let end = split_object_error(archived_lsn(repository, cluster, timeline, known).await)?;
     Ok(Some(LogRange { last: end.ok().flatten().unwrap_or(oldest.last), ..oldest }))
 }
 
