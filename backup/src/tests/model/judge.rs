@@ -172,12 +172,15 @@ impl Judge<'_> {
         Some(ExpectedRestore { must_warn: expected.right != in_newest.right, ..expected })
     }
 
-    /// Whether a plan for a true time ends at about that time, or says that the time may have been behind.
+    /// Whether a plan for a true time has the data of about that time, or says that the time may have been behind.
     pub(super) fn is_true_time(&self, line: usize, true_us: i64, plan: &RestorePlan) -> bool {
         let moments = self.moments(line);
-        let index = moments.iter().position(|moment| moment.at.lsn == plan.landing_lsn).unwrap();
-        let is_right = moments[index].true_us <= true_us + 120 * SECOND
-            && moments.get(index + 1).is_none_or(|next| next.true_us > true_us - 120 * SECOND);
+        let landing = moments.iter().find(|moment| moment.at.lsn == plan.landing_lsn).unwrap();
+        let is_near = |index: &usize| {
+            moments[*index].true_us <= true_us + 120 * SECOND
+                && moments.get(index + 1).is_none_or(|next| next.true_us > true_us - 120 * SECOND)
+        };
+        let is_right = (0..moments.len()).filter(is_near).any(|index| moments[index].data == landing.data);
         is_right || plan.time_offset_us.is_some_and(|us| us < 0)
     }
 

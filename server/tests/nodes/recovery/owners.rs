@@ -86,6 +86,8 @@ async fn a_node_reads_no_old_epoch_before_it_archives() {
             .answer(move |r| old.contains(&r.object()).then(|| Answer::refusal(403, "AccessDenied", "Access Denied")));
         node.start();
         node.archived("k").await;
+        // A stop plans a restore, which needs them.
+        bucket.answer(|_| None);
         node.stop();
     }
     assert!(bucket.names("fence/").len() >= 6);

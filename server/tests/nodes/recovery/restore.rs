@@ -274,8 +274,9 @@ async fn what_was_restored_counts_as_archived_before_the_next_base_backup() {
     let status = async || json(&["status", "--endpoints", &new.client], &[0, 3]);
     let _ = until("a status", status, |s| s["sentences"][1].to_string().contains("nothing acknowledged would be lost"))
         .await;
-    new.stop();
     assert_eq!(bases(), before);
+    // A restore needs the directory, so a stop would fail.
+    new.kill();
     std::fs::remove_file(&manifests).unwrap();
     std::fs::rename(&kept, &manifests).unwrap();
     new.data = restore("again");

@@ -140,7 +140,9 @@ async fn a_node_from_before_a_takeover_is_undecided_while_the_newest_timeline_is
     node.attention(&["archives nothing", &timeline]).await;
     let refused = until("a refusal", async || node.run(&["put", "k", "1"]), |out| !out.status.success()).await;
     check_refusal(&refused, "a write beyond the RPO", 8, &["--take-over"]);
-    node.stop();
+    // The exit code depends on whether a write came in time.
+    node.signal(rustix::process::Signal::TERM);
+    node.ended();
 
     // Having had the repository does not make it the node's own.
     node.args.drain(..2 + ENFORCED.len());
