@@ -156,6 +156,8 @@ fn fence_stem(number: u64) -> String {
 
 /// Number of entries in one directory of the inventory. The first one of each directory repeats all that came before.
 pub(crate) const ENTRIES_PER_GROUP: u64 = 256;
+/// Begins the name of a restore point that keeps the tables of an instant restore.
+pub(crate) const INSTANT_POINT: &str = "instant-";
 
 /// The name of an object with data, which is too large to be read regularly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -15,13 +15,12 @@ use super::end::archived_lsn;
 use super::owners::OwnershipState;
 use super::{PARALLEL_READS, split_object_error, wal_object};
 use crate::error::{Error, Result};
-use crate::names::{ENTRIES_PER_GROUP, ListingScope, ObjectName};
+use crate::names::{ENTRIES_PER_GROUP, INSTANT_POINT, ListingScope, ObjectName};
 use crate::repository::access::{Access, CreateResult};
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::listing::LIST_PAGE;
 use crate::repository::remembered::DocumentCache;
 use crate::repository::{Repository, read_document};
-use crate::restore::remote::INSTANT_POINT;
 use contents::EntryDoc;
 pub(crate) use contents::{Change, Inventory, Items, LogRange};
 

@@ -7,6 +7,7 @@
 //! base backups are large, so a catalog keeps only their summaries, and regular work reads only the newest ones (`recent.rs`).
 
 pub mod base;
+pub(crate) mod damage;
 pub mod end;
 pub mod history;
 pub(crate) mod inference;

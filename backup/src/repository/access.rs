@@ -117,7 +117,7 @@ pub struct Access {
     pub(super) past: Option<Arc<PastBucket>>,
     /// Why the newest document with data keys is not used, if `keys` are from an older one.
     pub(super) skipped_keys: Option<Arc<str>>,
-    pub(super) reporter: Arc<ReporterState>,
+    pub(crate) reporter: Arc<ReporterState>,
     rate_limiter: Option<RateLimiter>,
     transfers: Arc<SharedTransferState>,
     /// Encrypts all objects, if the repository is encrypted.

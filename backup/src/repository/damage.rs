@@ -1,8 +1,7 @@
 //! The record of a repository's damage: each reader that finds a damaged object leaves a report in `damage/`.
 //!
-//! Changed bytes show only when an object is read completely, which audits and base backups do not do. They read the reports instead.
-//! A report is only a suspicion, and counts once the object has been read again. So no report has to be withdrawn, and a wrong one
-//! does no harm. A reader that cannot write its report goes on without it.
+//! Changed bytes show only when an object is read completely, which audits and base backups do not do. They read the reports instead,
+//! in `catalog/damage.rs`. A reader that cannot write its report goes on without it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,16 +11,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::access::Access;
-use super::listing::{LIST_PAGE, ListedObject};
-use super::table_copy::read_content;
-use crate::catalog::log_transfer::fetch_object;
+use super::listing::LIST_PAGE;
 use crate::error::{Error, Result};
-use crate::names::{DataName, ListingScope, ObjectName};
+use crate::names::{DataName, ObjectName};
 
 /// Maximum number of reports that one process writes. A lifecycle rule can delete millions of objects.
 const WRITTEN_MAX: usize = LIST_PAGE;
-/// Maximum number of reports that are read.
-const READ_MAX: usize = 100 * LIST_PAGE;
 /// Maximum time for which a report delays the reader that has found the damage.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -34,7 +29,7 @@ pub(crate) struct ReporterState {
     /// The reports that this process has written.
     written: Mutex<BTreeSet<ObjectName>>,
     /// The reports whose objects this process has found intact afterward.
-    refuted: Mutex<BTreeSet<ObjectName>>,
+    pub(crate) refuted: Mutex<BTreeSet<ObjectName>>,
 }
 
 impl Access {
@@ -85,68 +80,5 @@ impl Access {
     #[must_use]
     pub fn has_unreported_damage(&self) -> bool {
         self.reporter.has_unreported.load(Ordering::Relaxed)
-    }
-
-    pub(crate) async fn damage_reports(&self) -> Result<DamageReports> {
-        let listed = self.find(ListingScope::Damage, READ_MAX, |_| Some(true)).await?;
-        Ok(DamageReports(listed.iter().map(|report| report.name).collect()))
-    }
-
-    /// Returns the reports that a prune may delete: those that are old, and whose objects are gone.
-    pub(crate) async fn obsolete_reports(&self, is_old: impl Fn(&ListedObject) -> bool) -> Result<Vec<ObjectName>> {
-        let mut obsolete = Vec::new();
-        for report in self.find(ListingScope::Damage, LIST_PAGE, |report| Some(is_old(report))).await? {
-            if let ObjectName::Damage(name, _) = report.name
-                && self.size(&name.object()).await?.is_none()
-            {
-                obsolete.push(report.name);
-            }
-        }
-        Ok(obsolete)
-    }
-}
-
-/// The reports that a repository had at one moment.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct DamageReports(BTreeSet<ObjectName>);
-
-impl DamageReports {
-    /// Whether there is a report that `earlier` lacks.
-    pub(crate) fn has_more_than(&self, earlier: &Self) -> bool {
-        !self.0.is_subset(&earlier.0)
-    }
-
-    fn about(&self, object: ObjectName) -> impl Iterator<Item = ObjectName> {
-        let of_name = |name| self.0.range(ObjectName::Damage(name, 0)..=ObjectName::Damage(name, u64::MAX));
-        DataName::of(object).into_iter().flat_map(of_name).copied()
-    }
-
-    /// Whether the object has a report, which may be wrong or outdated.
-    pub(crate) fn names(&self, object: ObjectName) -> bool {
-        self.about(object).next().is_some()
-    }
-
-    /// Whether an existing object of this size was reported, and is still damaged. To find out, this reads all of it.
-    pub(crate) async fn is_damaged(&self, access: &Access, object: ObjectName, bytes: u64) -> Result<bool> {
-        let refuted = &access.reporter.refuted;
-        if self.about(object).all(|report| refuted.lock().contains(&report)) {
-            return Ok(false);
-        }
-        let read = match DataName::of(object) {
-            Some(DataName::Wal(name)) => Box::pin(fetch_object(access, &name)).await.map(drop),
-            Some(DataName::Table(hash) | DataName::Manifest(hash)) => {
-                Box::pin(read_content(access, &object, hash, bytes, None, &|_| ())).await
-            }
-            None => Ok(()),
-        };
-        if matches!(read, Err(Error::Damaged { .. })) {
-            return Ok(true);
-        }
-        read?;
-        let mut refuted = refuted.lock();
-        // A prune deletes reports, so a process that runs for years would collect more than there are.
-        refuted.retain(|report| self.0.contains(report));
-        refuted.extend(self.about(object));
-        Ok(false)
     }
 }

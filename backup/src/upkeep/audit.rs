@@ -16,6 +16,7 @@ use mainstay_engine::{CommitTs, Lsn, Position};
 use mainstay_tasks::blocking;
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::damage::DamageReports;
 use crate::catalog::end::up_to_newest_of;
 use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::{fetch_header, upload};
@@ -28,7 +29,6 @@ use crate::names::ObjectName;
 use crate::owner::log_source::{RecordSource, position_at};
 use crate::repository::Repository;
 use crate::repository::access::{Access, ObjectState};
-use crate::repository::damage::DamageReports;
 use crate::repository::documents::BaseDoc;
 use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;

@@ -15,11 +15,11 @@ use mainstay_engine::tree::{Checkpoint, CheckpointFiles};
 use mainstay_engine::{ClusterId, Position};
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::damage::DamageReports;
 use crate::catalog::inventory;
 use crate::error::{Error, Result, StoreKind};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::access::ObjectState;
-use crate::repository::damage::DamageReports;
 use crate::repository::documents::{BaseDoc, BlobRef, FORMAT, TableRef};
 use crate::repository::pin::Pin;
 use crate::repository::table_upload::{parallel_tables, upload_table};

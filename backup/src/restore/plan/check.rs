@@ -8,11 +8,11 @@ use super::planner::Planner;
 use super::recent::PlanRequest;
 use super::{RestorePlan, Target};
 use crate::catalog::PARALLEL_READS;
+use crate::catalog::damage::DamageReports;
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::{Access, ObjectState};
-use crate::repository::damage::DamageReports;
 
 /// A restore to the end of the archive that is only planned.
 pub struct LatestRestore {

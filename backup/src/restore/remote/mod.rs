@@ -33,7 +33,7 @@ pub use fetch::FetchTask;
 use list::{RemoteTableEntry, RemoteTableList};
 pub use offered::OfferedBase;
 pub use point::NodeRestorePoint;
-pub(crate) use point::{INSTANT_POINT, point_name};
+pub(crate) use point::point_name;
 use requests::BlockingReader;
 use table::RemoteTable;
 

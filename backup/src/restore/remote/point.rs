@@ -7,11 +7,9 @@ use mainstay_engine::Env;
 
 use super::list::RemoteTableList;
 use crate::error::{Error, Result};
-use crate::names::{ListingScope, ObjectName};
+use crate::names::{INSTANT_POINT, ListingScope, ObjectName};
 use crate::repository::{Key, Repository};
 
-/// Start of the name of a restore point that a node creates for its remote tables.
-pub(crate) const INSTANT_POINT: &str = "instant-";
 /// Number of attempts to remove a restore point. With pauses that double up to `PAUSE_MAX`, they take about an hour.
 const REMOVE_ATTEMPTS: u32 = 67;
 const PAUSE_MIN: Duration = Duration::from_millis(250);

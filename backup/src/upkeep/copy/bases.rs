@@ -6,16 +6,15 @@ use mainstay_engine::Lsn;
 use super::catalogs::{bases_of, load_source};
 use super::{Copier, CopyScope};
 use crate::catalog::base::fetch_manifest;
+use crate::catalog::damage::DamageReports;
 use crate::catalog::restore_point::{bases_named, namesake, read_each_point};
 use crate::catalog::{inventory, split_object_error};
 use crate::error::{Error, Result};
-use crate::names::ObjectName;
+use crate::names::{INSTANT_POINT, ObjectName};
 use crate::repository::create_document;
-use crate::repository::damage::DamageReports;
 use crate::repository::documents::{BaseDoc, BaseSummary, PointDoc, TableRef, TimelineDoc};
 use crate::repository::pin::Pin;
 use crate::repository::table_upload::{parallel_tables, transfer_table};
-use crate::restore::remote::INSTANT_POINT;
 use crate::upload::base::{ensure_content, ensure_manifest};
 
 /// Whether a restore point belongs into a copy. Nobody would remove those of instant restores there.

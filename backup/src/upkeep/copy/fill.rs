@@ -13,6 +13,7 @@ use super::Copier;
 use super::bases::is_copied;
 use super::catalogs::bases_of;
 use crate::catalog::base::read_whole;
+use crate::catalog::damage::DamageReports;
 use crate::catalog::inventory::{self, Inventory, LogRange};
 use crate::catalog::log_ranges::LogRanges;
 use crate::catalog::log_transfer::fetch_end;
@@ -21,7 +22,6 @@ use crate::catalog::{Catalog, NAMES_AHEAD, PARALLEL_READS, TimelineArchive, spli
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::access::{Access, ObjectState};
-use crate::repository::damage::DamageReports;
 use crate::repository::documents::{BaseSummary, PointDoc, TimelineDoc};
 use crate::restore::plan::{Target, plan};
 
