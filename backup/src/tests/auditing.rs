@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use mainstay_bucket::{Behavior, Bucket};
-use mainstay_engine::Lsn;
+use mainstay_engine::{Lsn, TimelineId};
 
 use super::copying::copy_all;
 use super::{archive_into, base, in_bucket, primary, restore_latest};
 use crate::error::Error;
+use crate::repository::wal_object::WriterId;
 use crate::repository::{Key, Repository};
 use crate::testing::{FaultStore, Faults, History, MemoryLog, T1, damage, names, range_of, remove, repository};
 use crate::upkeep::audit::{AuditResult, Auditor};
@@ -15,6 +16,7 @@ use crate::upkeep::verify::missing_end;
 use crate::{create_base, verify};
 
 const END: Lsn = Lsn(30);
+const T2: TimelineId = TimelineId(0x72);
 
 /// Fills a repository with two epochs and a base backup, and lets an auditor see it. The node's log starts after `released`.
 async fn audited(repository: &Repository, released: u64) -> (Auditor, History) {
@@ -58,6 +60,38 @@ async fn each_lost_object_is_written_again_or_reported() {
                 assert_eq!(findings(&auditor.run(END).await.unwrap()), (0, None), "{name}");
             }
             assert_eq!(restore_latest(&repository(&store)).await.unwrap(), END.0, "{name}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_timeline_without_a_base_backup_notices_each_loss_in_what_it_inherits() {
+    let writer = WriterId { timeline: T2, ..primary(2) };
+    for is_removed in [true, false] {
+        for index in 0.. {
+            let store = FaultStore::new(1);
+            let node = repository(&store);
+            let parent = History::new().epoch(1, 20);
+            archive_into(&node, &parent.from(5), primary(1)).await;
+            base(&node, &parent, 10, primary(1)).await;
+            let restored = parent.timeline(2, T2, T1, 1000).from(20);
+            archive_into(&node, &restored, writer).await;
+            let end = restored.end().lsn;
+            let mut auditor = Auditor::new(node.clone(), writer, None);
+            assert_eq!(findings(&auditor.run(end).await.unwrap()), (0, None));
+
+            let mut objects = names(&store, "").await;
+            objects.retain(|name| ["wal/", "sst/", "manifest/", "base/"].iter().any(|kind| name.starts_with(kind)));
+            let Some(name) = objects.get(index) else { break };
+            if is_removed {
+                remove(&store, name).await;
+            } else {
+                damage(&store, name, 30).await;
+            }
+            // The restore reports the damage that it meets.
+            let is_harmless = restore_latest(&repository(&store)).await.is_ok_and(|lsn| lsn == end.0);
+            let audit = auditor.run(end).await.unwrap();
+            assert_eq!(audit.damage.is_none(), is_harmless, "{name}, removed: {is_removed}: {audit:?}");
         }
     }
 }

@@ -32,6 +32,7 @@ use crate::repository::access::{Access, ObjectState};
 use crate::repository::documents::BaseDoc;
 use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
+use crate::restore::plan::LatestRestore;
 use crate::upload::archive::object::read_object;
 use crate::window::{Missing, utc};
 use documents::RawDocuments;
@@ -86,6 +87,8 @@ pub struct Auditor {
     since: Option<BaseRef>,
     /// Position of the newest base backup that was seen.
     base_lsn: Lsn,
+    /// Whether a run has planned a restore from the base backup of an earlier timeline.
+    has_inherited: bool,
     /// The last record that has ever counted as restorable. The end of a copy goes back while it is repaired.
     reached: Lsn,
     /// Records that are lost. They become a gap when a base backup is beyond them.
@@ -111,6 +114,7 @@ impl Auditor {
             documents: RawDocuments::default(),
             since: None,
             base_lsn: Lsn::ZERO,
+            has_inherited: false,
             reached: Lsn::ZERO,
             lost: Vec::new(),
             reports: DamageReports::default(),
@@ -182,7 +186,11 @@ impl Auditor {
         if let Some(newest) = catalog.archive(timeline).epochs.keys().next_back() {
             self.writer.check_epoch(*newest)?;
         }
-        let base = bases(&catalog, &history(&catalog, timeline)?).pop().filter(|base| base.timeline == timeline);
+        let lineage = history(&catalog, timeline)?;
+        let base = bases(&catalog, &lineage).pop().filter(|base| base.timeline == timeline);
+        if base.is_none() && self.base_lsn == Lsn::ZERO && (lineage.len() > 1 || self.has_inherited) {
+            return self.check_inherited(archived).await;
+        }
         let base = match base.filter(|base| base.at.lsn >= self.base_lsn) {
             Some(base) => split_object_error(base.read_whole(&access).await)?.ok(),
             None => None,
@@ -225,6 +233,27 @@ impl Auditor {
         let Position { lsn, ts, .. } = end.unwrap_or(base.at.into());
         let what = format!("{what}, so nothing after {} (LSN {lsn}) can be restored", utc(ts));
         Ok(Some(RepositoryDamage { what, restorable: Some((lsn, ts)), needs_base: true }))
+    }
+
+    /// Checks a restore from the base backup of an earlier timeline. After an instant restore, this timeline may have none for hours.
+    async fn check_inherited(&mut self, archived: Lsn) -> Result<Option<RepositoryDamage>> {
+        let checked = async {
+            let restore = LatestRestore::plan(&self.repository, Some(self.writer.timeline)).await?;
+            self.has_inherited |= restore.plan.landing_lsn >= archived;
+            restore.check().await?;
+            Ok((restore.plan.landing_lsn, restore.plan.landing_ts))
+        };
+        let damage = match checked.await {
+            Ok((lsn, _)) if lsn >= archived => return Ok(None),
+            Ok((lsn, ts)) => {
+                let what = format!("it has lost log, so nothing after {} (LSN {lsn}) can be restored", utc(ts));
+                RepositoryDamage { what, restorable: Some((lsn, ts)), needs_base: true }
+            }
+            Err(e @ Error::Store { .. }) if !e.is_unusable() => return Err(e),
+            Err(e) => RepositoryDamage::of_base(format!("the newest write cannot be restored: {e}")),
+        };
+        // Otherwise, the timeline has never had a restore, and `status` says that it lacks a base backup.
+        Ok(self.has_inherited.then_some(damage))
     }
 
     /// Records the lost records before a base backup as a gap, so that readers neither wait for them nor report them again.
