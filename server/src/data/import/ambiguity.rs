@@ -32,6 +32,10 @@ pub(super) enum Ambiguity {
     },
     /// An expiry has passed, but would be plausible in seconds or milliseconds.
     EarlyExpiry(u64),
+    /// An expiry is over 50,000 years away, but would be plausible in nanoseconds.
+    LateExpiry(u64),
+    /// A time to live is about 60 years, but would be plausible as a Unix time.
+    LongTtl(u64),
     /// An expiry has an exponent, and too few digits to name a second.
     RoundedExpiry(String),
 }
@@ -52,6 +56,13 @@ impl Ambiguity {
             (true, true) => (!is_quoted_as_csv(field, separator)).then_some(Self::Quotes),
             (_, false) => None,
         }
+    }
+
+    /// Finds a number that is far away in its own unit, and a Unix time between 2023 and 2039 in another one.
+    pub(super) fn of_far_expiry(ttl_ms: Option<u64>, expiry_us: Option<u64>) -> Option<Self> {
+        let is_near = |seconds: u64| (1_700_000_000..2_200_000_000).contains(&seconds);
+        let long_ttl = ttl_ms.filter(|ms| is_near(ms / 1000)).map(Self::LongTtl);
+        long_ttl.or_else(|| expiry_us.filter(|ns| is_near(ns / 1_000_000_000)).map(Self::LateExpiry))
     }
 
     /// Describes both readings.
@@ -80,6 +91,10 @@ impl Ambiguity {
             Self::EarlyExpiry(us) => {
                 format!("\"expiry_us\" {us} is before 1974, so it may be in seconds or milliseconds")
             }
+            Self::LateExpiry(us) => {
+                format!("\"expiry_us\" {us} is over 50,000 years away, so it may be in nanoseconds")
+            }
+            Self::LongTtl(ms) => format!("\"ttl_ms\" {ms} is over 50 years, so it may be a Unix time"),
             Self::RoundedExpiry(text) => format!("\"expiry_us\" is {text}, so a spreadsheet may have rounded it"),
         }
     }
@@ -93,7 +108,9 @@ impl Ambiguity {
             Self::Total => "remove that row".to_owned(),
             Self::RecordAboveHeader => "move the header to the top of the file".to_owned(),
             Self::Column { meant, .. } => format!("name the column {meant:?}{}", unit_of(meant)),
-            Self::EarlyExpiry(_) => format!("convert the numbers: {EXPIRY_UNITS}"),
+            Self::EarlyExpiry(_) | Self::LateExpiry(_) | Self::LongTtl(_) => {
+                format!("convert the numbers: {EXPIRY_UNITS}")
+            }
             Self::RoundedExpiry(_) => "save that column with all its digits".to_owned(),
         };
         format!("{fix}. Otherwise, add --literal, which {}", self.literal_effect())
@@ -107,7 +124,7 @@ impl Ambiguity {
             Self::RecordAboveHeader => "ignores the lines above the header",
             Self::Column { .. } => "ignores the column",
             Self::EarlyExpiry(_) => "leaves such records out as expired",
-            Self::RoundedExpiry(_) => "uses the number as it is",
+            Self::LateExpiry(_) | Self::LongTtl(_) | Self::RoundedExpiry(_) => "uses the number as it is",
         }
     }
 }

@@ -23,9 +23,19 @@ const TOTALS: [&str; 5] = ["Total", "TOTAL", "Totals", "Grand Total", "Grand tot
 /// Number of digits of a Unix time in seconds.
 const SECOND_DIGITS: usize = 10;
 
-/// Whether a name such as `pttl` or `session_expires` may stand for an expiry.
-fn may_be_expiry(name: &str) -> bool {
-    name.to_lowercase().split(|c: char| !c.is_alphabetic()).any(|word| word.ends_with("ttl") || word.contains("expir"))
+/// Returns the field that a name such as `pttl`, `session_expires` or `is_deleted` may stand for.
+fn suggested_by(name: &str) -> Option<&'static str> {
+    let name = name.to_lowercase();
+    let words: Vec<_> = name.split(|c: char| !c.is_alphabetic()).collect();
+    if words.iter().any(|word| word.ends_with("ttl") || word.contains("expir")) {
+        return Some("ttl_ms");
+    }
+    match words.concat().as_str() {
+        "lifetime" | "maxage" | "timeout" => Some("ttl_ms"),
+        "deadline" | "exp" | "validto" | "validuntil" => Some("expiry_us"),
+        "isdeleted" | "removed" | "tombstone" => Some("delete"),
+        _ => None,
+    }
 }
 
 /// Whether a column has the name of a field. People write the words of `ttl_ms` in many ways, such as `Ttl Ms` and `TTL (ms)`.
@@ -155,7 +165,7 @@ impl Header {
                 }
                 continue;
             }
-            let meant = resembled(name).or_else(|| may_be_expiry(name).then_some("ttl_ms"));
+            let meant = resembled(name).or_else(|| suggested_by(name));
             // A user who chooses two columns has decided against the others.
             let is_chosen = columns.key_column.is_some();
             if let Some(meant) = meant.filter(|_| !is_chosen) {

@@ -9,7 +9,7 @@ use super::record::{FIELDS, ParsedLine, check, resembled, unit_of};
 use crate::incomplete;
 
 const MAP_ADVICE: &str = "if the file is one object that maps keys to values, use \
-                          `jq -c 'to_entries[] | .value |= tostring' FILE | mainstay import -`";
+                          `jq -c 'to_entries[] | (.value | values) |= tostring' FILE | mainstay import -`";
 
 /// Where a reader is in its file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl JsonReader {
                 "\"value\" is null; write \"\" for an empty value, or \"delete\":true to delete the key".to_owned(),
             ),
             _ => Some(format!(
-                "\"{name}\" must be a string; use `jq -c '{each}.{name} |= tostring' FILE | mainstay import -`"
+                "\"{name}\" must be a string; use `jq -c '{each}(.{name} | values) |= tostring' FILE | mainstay import -`"
             )),
         })
     }

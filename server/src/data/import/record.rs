@@ -84,6 +84,11 @@ impl Operation {
         }
     }
 
+    pub(super) fn ttl_ms(&self) -> Option<u64> {
+        let OperationKind::Put { ttl, .. } = &self.kind else { return None };
+        ttl.and_then(|ttl| ttl.as_millis().try_into().ok())
+    }
+
     pub(super) const fn is_range(&self) -> bool {
         matches!(self.kind, OperationKind::DeleteRange(_))
     }

@@ -239,9 +239,9 @@ fn an_invalid_array_is_reported_with_its_line_and_element() {
         ("[$,$,7]", 1, "element 3 of the array: invalid type"),
         ("[$,\n{\n\"key\":\"b\",\n\"ttl\":5}]", 2, "unknown field `ttl`"),
         ("[$,\n{\n\"key\":\"b\",\n\"value\":ä}]", 2, "(line 4, column 9)"),
-        ("[{\"key\":\"a\",\"value\":1}]", 1, "`jq -c '.[] | .value |= tostring' FILE"),
+        ("[{\"key\":\"a\",\"value\":1}]", 1, "`jq -c '.[] | (.value | values) |= tostring' FILE"),
         ("[$] more", 1, "expected value"),
-        ("{\n\"a\": {\"b\": 1},\n\"c\": \"2\"\n}", 1, "`jq -c 'to_entries[] | .value |= tostring' FILE"),
+        ("{\n\"a\": {\"b\": 1},\n\"c\": \"2\"\n}", 1, "`jq -c 'to_entries[] | (.value | values) |= tostring' FILE"),
     ] {
         let refusal = operations(&text.replace('$', r#"{"key":"a","value":"1"}"#), false).unwrap_err();
         assert!(refusal.line == line && refusal.what.contains(says), "{text}: {refusal:?}");
@@ -273,6 +273,10 @@ fn a_line_with_two_readings_is_refused_unless_the_import_is_literal() {
         ("b,2\nkey,value\na,1\n", 1, "above the CSV header", "1"),
         ("Report\nkey,value,pttl\na,4,3600\n", 2, "unknown column \"pttl\"", "4"),
         ("key,value,ttl\na,4,3600\n", 1, "multiply seconds by 1,000", "4"),
+        ("key,value,isDeleted\na,4,true\n", 1, "\"delete\"", "4"),
+        ("key,value,valid_until\na,4,2031-01-01\n", 1, "\"expiry_us\"", "4"),
+        ("key,value,ttl_ms\na,2,\nb,1,1900000000000\n", 3, "Unix time", "2"),
+        ("key,value,expiry_us\na,2,\nb,1,1900000000000000000\n", 3, "nanoseconds", "2"),
         ("key,value,deleted\na,4,true\n", 1, "\"delete\"", "4"),
         ("key,value,expiry_us\na,2,\na,1,1900000000\n", 3, "microseconds", "2"),
         ("key,value,expiry_us\na,2,\nb,1,1.9E+15\n", 3, "rounded", "2"),
