@@ -26,6 +26,7 @@ mod locate;
 mod past;
 mod planner;
 mod recent;
+mod recorded_end;
 mod removals;
 mod target;
 
@@ -283,7 +284,7 @@ pub fn plan_keys<'a>(
     Box::pin(async move { Ok(PlanRequest { target, timeline, prefix, earlier: None }.answer(repository).await?.0) })
 }
 
-/// Plans a restore for an operator. The plan also says if the versions in a bucket show that objects were deleted.
+/// Plans a restore for an operator. The plan also says if the inventory or the versions in a bucket show that objects were deleted.
 ///
 /// # Errors
 /// Those of [`plan`].
@@ -294,7 +295,11 @@ pub fn plan_with_versions<'a>(
     prefix: Option<&'a str>,
 ) -> BoxFuture<'a, Result<RestorePlan>> {
     Box::pin(async move {
-        let (mut plan, planner) = PlanRequest { target, timeline, prefix, earlier: None }.answer(repository).await?;
+        let request = PlanRequest { target, timeline, prefix, earlier: None };
+        let (mut plan, planner) = match target {
+            Target::Latest => request.answer_with_inventory(repository).await?,
+            _ => request.answer(repository).await?,
+        };
         Box::pin(planner.ask_versions(&mut plan, timeline.is_some() || target != Target::Latest)).await;
         Ok(plan)
     })

@@ -6,6 +6,7 @@ use mainstay_engine::{Epoch, Lsn, TimelineId};
 
 use super::proof::restore_in_memory;
 use super::{archive_into, base, primary, restore_latest};
+use crate::catalog::inventory;
 use crate::error::{Error, Result};
 use crate::repository::Key;
 use crate::testing::{FaultStore, History, T1, contents, damage, names, range_of, remove, repository};
@@ -123,6 +124,45 @@ async fn a_copy_that_lacks_an_older_timeline_fails_and_stays_usable() {
     assert!(refused.contains(&format!("lacks history of timeline {T1}")), "{refused}");
     copy(&from, &to, CopyScope::Newer).await.unwrap();
     assert_eq!(restore_latest(&repository(&to)).await.unwrap(), 1005);
+}
+
+#[tokio::test]
+async fn no_loss_in_the_source_passes_for_a_copy_and_each_can_be_accepted() {
+    for is_removed in [true, false] {
+        for index in 0.. {
+            let (from, history) = source().await;
+            let node = repository(&from);
+            node.create_restore_point("oldest", node.bases().await.unwrap()[0].id).await.unwrap();
+            inventory::record_log(&node, T1, Lsn(40)).await.unwrap();
+            let mut objects = names(&from, "").await;
+            objects
+                .retain(|name| !name.starts_with("inventory/") && !name.starts_with("format/") && name != "repo.json");
+            let Some(name) = objects.get(index) else { break };
+            println!("{name}, removed: {is_removed}");
+            if is_removed {
+                remove(&from, name).await;
+            } else {
+                damage(&from, name, 30).await;
+            }
+            let newest = FaultStore::new(1);
+            if copy(&from, &newest, CopyScope::Latest).await.is_ok() {
+                assert_eq!(restore_latest(&repository(&newest)).await.ok(), restore_latest(&node).await.ok());
+            }
+            let to = FaultStore::new(1);
+            copy_all(&from, &to).await.unwrap_err();
+
+            // Only a restore does without these documents.
+            if name.starts_with("fence/") || name.starts_with("timeline/") {
+                continue;
+            }
+            base(&node, &history, 40, primary(2)).await;
+            let findings = verify(&node, 1.0, |_, _| ()).await.unwrap().findings;
+            assert_eq!(accept_losses(&node, &findings).await.unwrap(), []);
+            copy_all(&from, &to).await.unwrap();
+            let copied = restorable(&to, &history).await;
+            assert!(restorable(&from, &history).await.iter().all(|lsn| copied.contains(lsn)), "{copied:?}");
+        }
+    }
 }
 
 #[tokio::test]

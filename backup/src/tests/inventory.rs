@@ -8,8 +8,9 @@ use super::{archive_into, base, primary};
 use crate::catalog::inventory;
 use crate::error::Error;
 use crate::names::{ENTRIES_PER_GROUP, ObjectName};
+use crate::restore::plan::{Target, plan_with_versions};
 use crate::testing::{FaultStore, History, T1, damage, names, range_of, remove, repository};
-use crate::upkeep::verify::{VerifyResult, accept_losses, verify};
+use crate::upkeep::verify::{VerifyResult, accept_losses, verify, verify_latest};
 
 /// A repository with base backups at LSN 10, 20 and 30, and the name of the first one.
 async fn archived() -> (Arc<FaultStore>, History, String) {
@@ -56,6 +57,41 @@ async fn the_oldest_backups_are_missed_until_their_loss_is_accepted() {
     let next = names(&store, "wal").await.remove(0);
     remove(&store, &next).await;
     assert!(matches!(&found(&store).await[..], [one] if one.starts_with(&next)));
+}
+
+#[tokio::test]
+async fn a_restore_to_the_latest_state_misses_the_recorded_end_until_its_loss_is_accepted() {
+    let (store, ..) = archived().await;
+    let node = repository(&store);
+    let problems = async || plan_with_versions(&node, Target::Latest, None, None).await.unwrap().problems;
+    assert_eq!(problems().await, [""; 0]);
+    let last = names(&store, "wal").await.pop().unwrap();
+    remove(&store, &last).await;
+    assert!(matches!(&problems().await[..], [one] if one.starts_with(&last)));
+    let findings = verify_latest(&node, None, 1.0, |_, _| ()).await.unwrap().findings;
+    assert!(matches!(&findings[..], [one] if one.object == last), "{findings:?}");
+    assert_eq!(accept(&store).await.unwrap(), 0);
+    assert_eq!(problems().await, [""; 0]);
+}
+
+#[tokio::test]
+async fn the_loss_of_any_document_that_a_restore_does_without_can_be_accepted() {
+    for kind in ["base", "point", "fence", "timeline"] {
+        for is_removed in [true, false] {
+            let (store, ..) = archived().await;
+            let node = repository(&store);
+            node.create_restore_point("point", node.bases().await.unwrap()[0].id).await.unwrap();
+            let name = names(&store, kind).await.remove(0);
+            if is_removed {
+                remove(&store, &name).await;
+            } else {
+                damage(&store, &name, 30).await;
+            }
+            assert!(found(&store).await.iter().any(|finding| finding.starts_with(&name)), "{name}");
+            assert_eq!(accept(&store).await.unwrap(), 0, "{name}");
+            assert_eq!(found(&store).await, [""; 0], "{name}");
+        }
+    }
 }
 
 #[tokio::test]

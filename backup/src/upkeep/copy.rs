@@ -9,6 +9,7 @@ mod bases;
 mod catalogs;
 mod fill;
 mod log;
+mod losses;
 mod reports;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,6 +41,7 @@ use crate::upkeep::audit::Auditor;
 use crate::upkeep::verify::AcceptedGap;
 use crate::window::Missing;
 use catalogs::{bases_of, load_copy, load_source};
+use losses::SourceState;
 
 /// Which part of a repository to copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,6 +138,7 @@ pub struct Copier {
     timeline: TimelineDoc,
     scope: CopyScope,
     progress: CopyProgress,
+    at_start: SourceState,
     /// The cached documents of the source.
     documents: DocumentCache,
     /// The timelines that the copy may have, and the monotonic time at which it was last found to have no others.
@@ -171,6 +174,7 @@ impl Copier {
             check_whole(from, &catalog, timeline).await?;
             let timeline = catalog.timelines.get(&chosen).cloned().ok_or(Error::NoBase { timeline: chosen })?;
             check_locations(from, to)?;
+            let at_start = SourceState::read(from, chosen, scope).await?;
             to.prepare_for(catalog.repo.cluster).await?;
             let target = to.access().await?;
             check_distinct(from, to).await?;
@@ -196,6 +200,7 @@ impl Copier {
                 timeline,
                 scope,
                 progress,
+                at_start,
                 documents,
                 known,
                 known_at,
@@ -319,7 +324,8 @@ impl Copier {
             if self.scope == CopyScope::All {
                 self.complete().await?;
             }
-            self.record_log(self.timeline()).await
+            self.record_log(self.timeline()).await?;
+            self.check_source().await
         })
     }
 
@@ -333,7 +339,7 @@ impl Copier {
 
     /// Returns base backups of a timeline in the source, oldest first. They include the last one at or before `since`, and all later ones.
     async fn source_bases(&self, timeline: TimelineId, since: Lsn) -> Result<Vec<BaseSummary>> {
-        bases_of(&load_source(&self.from, &self.documents, timeline, since).await?, timeline)
+        self.kept_bases(&load_source(&self.from, &self.documents, timeline, since).await?, timeline)
     }
 
     /// Reads the epochs of a timeline in the source, from the record `from` on.
@@ -382,7 +388,7 @@ impl Copier {
         let log = log.or(base);
         self.progress
             .update(timeline, |progress, _| *progress = TimelineCopyProgress { log, base, ..Default::default() });
-        let bases = bases_of(source, timeline)?;
+        let bases = self.kept_bases(source, timeline)?;
         let start = match (log, scope) {
             (Some(log), CopyScope::Latest) => bases.last().filter(|newest| newest.at.lsn > log.lsn),
             (Some(_), _) => None,
@@ -453,7 +459,10 @@ impl Copier {
     /// Copies a base backup, and lets the log continue after it.
     async fn continue_from(&self, doc: &TimelineDoc, base: &BaseSummary) -> Result<()> {
         let timeline = doc.timeline;
-        self.copy_base(doc, base).await?;
+        match self.copy_base(doc, base).await {
+            Err(e) if e.is_unusable() && self.scope != CopyScope::Continue => return Err(self.lost_in_source(e)),
+            copied => copied?,
+        }
         let before = self.progress.of(timeline).log.map(|log| log.lsn);
         // If the copy has any log of the parent, readers expect all of this timeline.
         let has_parent = before.is_none() && self.target.list_logs().await?.0.contains(&doc.parent);

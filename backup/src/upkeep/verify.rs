@@ -17,6 +17,7 @@ use mainstay_engine::{ClusterId, CommitTs, Lsn, TimelineId};
 use serde::Serialize;
 
 use crate::catalog::base::parallel_reads;
+use crate::catalog::damage::DamageReports;
 use crate::catalog::end::archived_lsn;
 use crate::catalog::inventory::Inventory;
 use crate::catalog::log_ranges::LogRanges;
@@ -87,7 +88,7 @@ pub struct VerifyResult {
     pub findings: Vec<Finding>,
     /// Records that were never archived, or whose loss the cluster has reported or the operator has accepted. They are no findings.
     pub accepted_gaps: Vec<AcceptedGap>,
-    /// The base backups and restore points whose loss the operator has accepted.
+    /// The documents, such as those of base backups and restore points, whose loss the operator has accepted.
     pub accepted_losses: Vec<String>,
     /// What could not be checked, and why. That is no finding.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -102,7 +103,7 @@ impl VerifyResult {
 }
 
 /// Verifies all documents, and that no object is missing. Reads the content of a random `share` of the other objects,
-/// from 0 to 1. Calls `progress` with the bytes read and the total.
+/// from 0 to 1, and of those that a reader has reported. Calls `progress` with the bytes read and the total.
 ///
 /// Without versions, the loss of log objects that are newer than the inventory leaves no trace. For those, there is [`missing_end`].
 ///
@@ -167,20 +168,24 @@ pub async fn missing_end(repository: &Repository, timeline: TimelineId, archived
 }
 
 /// Chooses the objects to read. Another seed chooses other objects.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct Sample {
     share: f64,
     seed: u64,
+    /// The reported objects are always read.
+    reports: DamageReports,
 }
 
 impl Sample {
     /// Returns the position of an object in a random order.
-    fn rank(self, name: &ObjectName) -> u32 {
+    fn rank(&self, name: &ObjectName) -> u32 {
         (ContentHash::of(format!("{} {name}", self.seed).as_bytes()).start() >> 32) as u32
     }
 
-    fn contains(self, name: &ObjectName) -> bool {
-        self.share >= 1.0 || self.share > 0.0 && f64::from(self.rank(name)) < self.share * (f64::from(u32::MAX) + 1.0)
+    fn contains(&self, name: &ObjectName) -> bool {
+        self.share >= 1.0
+            || self.reports.names(*name)
+            || self.share > 0.0 && f64::from(self.rank(name)) < self.share * (f64::from(u32::MAX) + 1.0)
     }
 }
 
@@ -212,7 +217,7 @@ impl Verifier {
             inventory: Inventory::default(),
             out: VerifyResult::default(),
             reported: HashSet::new(),
-            sample: Sample { share, seed: repository.env().rng.next_u64() },
+            sample: Sample { share, seed: repository.env().rng.next_u64(), reports: DamageReports::default() },
             sample_bytes: 0,
         }
     }
@@ -369,6 +374,7 @@ impl Verifier {
     }
 
     async fn run(&mut self, progress: &(dyn Fn(u64, u64) + Send + Sync)) -> Result<()> {
+        self.sample.reports = self.access.damage_reports().await?;
         let mut names = self.check_names().await?;
         // The listings are not from one moment. A running cluster may have added what seems to be missing.
         let mut before = Vec::new();
@@ -397,7 +403,7 @@ impl Verifier {
         last: Lsn,
         progress: ProgressCallback<'_>,
     ) -> Result<()> {
-        let (access, sample, mut before) = (self.access.clone(), self.sample, None);
+        let (access, sample, mut before) = (self.access.clone(), self.sample.clone(), None);
         let mut parts = access.list_in_parts(ListingScope::Log(timeline));
         while let Some((listed, _)) = parts.try_next().await? {
             let objects = listed.iter().filter(|l| sample.contains(&l.name)).filter_map(wal_object);
@@ -408,7 +414,7 @@ impl Verifier {
 
     /// Checks each table and manifest of these base backups once.
     async fn check_bases(&mut self, bases: Vec<BaseSummary>, progress: ProgressCallback<'_>) -> Result<()> {
-        let (mut bases, mut seen, sample) = (bases.into_iter(), HashSet::new(), self.sample);
+        let (mut bases, mut seen, sample) = (bases.into_iter(), HashSet::new(), self.sample.clone());
         while bases.len() > 0 {
             let mut next: Vec<BlobToVerify> = Vec::new();
             while next.len() < NAMES_AHEAD
@@ -496,6 +502,9 @@ impl Verifier {
         }
         // Without these documents, it is not known where the epochs end.
         if !undocumented.is_empty() {
+            self.note_unchecked(&format!(
+                "the log of timeline {timeline} may have gaps, which only its documents would show"
+            ));
             return Vec::new();
         }
         let missing = |(first, last)| Missing { timeline, first, last };

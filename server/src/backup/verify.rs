@@ -175,7 +175,7 @@ fn text(o: &VerifyReport<'_>) -> String {
             let is_reused = |f: &Finding| !o.is_reported && is_content(f) && f.problem.starts_with("is damaged");
             let delete = if findings.iter().any(is_reused) { "delete damaged objects in sst/ and manifest/, and " } else { "" };
             let versions = if o.repository.starts_with("s3:") { "; if the nodes are lost, see `mainstay runbook backups-deleted`" } else { "" };
-            let accept = if o.is_latest { "" } else { ". Bring back what is lost, or give it up with --accept-loss" };
+            let accept = if o.is_latest || !findings.iter().any(Finding::can_be_accepted) { "" } else { ". Bring back what is lost, or give it up with --accept-loss" };
             format!(
                 "problems found: {n}; {delete}take a new base backup with `mainstay backup create`, so that restores do not need \
                  the objects above{versions}{accept}"

@@ -112,7 +112,7 @@ pub(crate) struct Inventory {
     pub(crate) objects: BTreeSet<ObjectName>,
     /// The first and the last record of each timeline. A range is empty if all of it was pruned.
     log: BTreeMap<TimelineId, LogRange>,
-    /// The base backups and restore points that the operator has given up.
+    /// The documents that the operator has given up.
     pub(crate) accepted_objects: BTreeSet<ObjectName>,
     pub(crate) accepted_log: RecordSets,
     /// Records that the repository has, even if the document of a gap says otherwise.

@@ -12,9 +12,11 @@ use mainstay_engine::clock::SimClock;
 use mainstay_engine::{CommitTs, Db, Env, Options};
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::inventory;
 use crate::owner::succession::OperatorDecision;
 use crate::owner::{Claimant, Verdict, WriterInfo, WriterLineage, WriterRole};
 use crate::restore::follow::{ArchiveTail, plan_seed};
+use crate::restore::plan::plan_with_versions;
 use crate::testing::{CLUSTER, MemoryLog, WRITER};
 use crate::upkeep::audit::Auditor;
 use crate::upkeep::copy::{Copier, CopyProgress, CopyScope};
@@ -70,9 +72,12 @@ async fn costs_of_restores(old: &OldRepository) -> Vec<(&'static str, Cost)> {
     let (dir, buckets, (epoch, end)) = (tempfile::tempdir().unwrap(), &[&old.bucket], old.end());
     let options = RestoreOptions { engine: Options::tiny(), ..RestoreOptions::default() };
     let (_, earlier) = old.log.at(old.base_us - 5 * DAY_US / 2);
+    // This happens once in the life of a repository, and looks at both ends of each timeline.
+    let start = Cost::of(buckets, async { inventory::restart(&old.open()).await.unwrap() }).await;
+    assert!(start.others < 50, "the start of the inventory reads old base backups: {start:?}");
     let latest = async {
         let (repository, data) = (old.open(), dir.path().join("latest"));
-        let plan = plan(&repository, Target::Latest, None).await.unwrap();
+        let plan = plan_with_versions(&repository, Target::Latest, None, None).await.unwrap();
         assert_eq!((plan.records, &plan.problems), (TAIL, &Vec::new()));
         assert_eq!(restore(&repository, &plan, &data, &options).await.unwrap().1.lsn, end.lsn);
     };

@@ -3,11 +3,11 @@
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::Lsn;
 
-use super::catalogs::{bases_of, load_source};
+use super::catalogs::load_source;
 use super::{Copier, CopyScope};
 use crate::catalog::base::fetch_manifest;
 use crate::catalog::damage::DamageReports;
-use crate::catalog::restore_point::{bases_named, namesake, read_each_point};
+use crate::catalog::restore_point::{bases_named, namesake};
 use crate::catalog::{inventory, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{INSTANT_POINT, ObjectName};
@@ -28,7 +28,7 @@ impl Copier {
         let mut result = Ok(());
         let mut skip = |what: String, e: Error| result = Err(Error::Uncopied { what, why: e.to_string() });
         let no_point = |url: &str| format!("cannot read a restore point in {url}");
-        let points = read_each_point(&self.source, doc.cluster).await?.into_iter();
+        let points = self.kept_points().await?.into_iter();
         let mut points: Vec<_> =
             points.filter_map(|p| p.map_err(|e| skip(no_point(self.from.url()), e)).ok()).collect();
         points.retain(is_copied);
@@ -40,7 +40,7 @@ impl Copier {
         let since = if self.scope == CopyScope::Latest { Lsn::MAX } else { newest.unwrap_or(doc.start_lsn) };
         let mut source = load_source(&self.from, &self.documents, doc.timeline, since).await?;
         source.add_bases(&self.source, &self.documents, |id| points.iter().any(|point| point.base == id)).await?;
-        for base in bases_of(&source, doc.timeline)? {
+        for base in self.kept_bases(&source, doc.timeline)? {
             let own: Vec<_> = points.iter().filter(|point| point.base == base.id).collect();
             let is_wanted =
                 (self.scope != CopyScope::Latest && newest.is_none_or(|lsn| base.at.lsn >= lsn)) || !own.is_empty();

@@ -11,25 +11,17 @@ use rangemap::RangeInclusiveSet;
 
 use super::Copier;
 use super::bases::is_copied;
-use super::catalogs::bases_of;
 use crate::catalog::base::read_whole;
 use crate::catalog::damage::DamageReports;
-use crate::catalog::inventory::{self, Inventory, LogRange};
+use crate::catalog::inventory::{self, LogRange};
 use crate::catalog::log_ranges::LogRanges;
 use crate::catalog::log_transfer::fetch_end;
-use crate::catalog::restore_point::read_points;
 use crate::catalog::{Catalog, NAMES_AHEAD, PARALLEL_READS, TimelineArchive, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::access::{Access, ObjectState};
 use crate::repository::documents::{BaseSummary, PointDoc, TimelineDoc};
 use crate::restore::plan::{Target, plan};
-
-/// The documents of the source, and the losses there that the operator has accepted.
-pub(super) struct WholeSource {
-    catalog: Catalog,
-    inventory: Inventory,
-}
 
 /// What the copy lacks of one timeline.
 struct Lack {
@@ -83,10 +75,8 @@ async fn position_in(
 }
 
 impl Copier {
-    pub(super) async fn whole_source(&self) -> Result<WholeSource> {
-        let catalog = Catalog::load_with(&self.from, &self.documents).await?;
-        let inventory = inventory::read(&self.source).await?.unwrap_or_default();
-        Ok(WholeSource { catalog, inventory })
+    pub(super) async fn whole_source(&self) -> Result<Catalog> {
+        Catalog::load_with(&self.from, &self.documents).await
     }
 
     /// Fills the chosen timeline. Fails if the copy lacks anything of an older one.
@@ -94,9 +84,9 @@ impl Copier {
         let source = self.whole_source().await?;
         self.fill(&source, &self.timeline).await?;
         let copy = Catalog::load(&self.to).await?;
-        let points = read_points(&self.source, self.timeline.cluster).await?;
-        let older = source.catalog.ordered_timelines().into_iter().take_while(|timeline| *timeline != self.timeline());
-        for doc in older.filter_map(|timeline| source.catalog.timelines.get(&timeline)) {
+        let points = self.kept_points().await?.into_iter().collect::<Result<Vec<_>>>()?;
+        let older = source.ordered_timelines().into_iter().take_while(|timeline| *timeline != self.timeline());
+        for doc in older.filter_map(|timeline| source.timelines.get(&timeline)) {
             let lack = self.find_lack(&source, &copy, doc).await?;
             let Some(example) = lack.example() else {
                 self.copy_points(&source, doc, &points).await?;
@@ -111,9 +101,8 @@ impl Copier {
     }
 
     /// Copies the restore points of an older timeline whose base backups the copy has. Their times order nothing.
-    async fn copy_points(&self, source: &WholeSource, doc: &TimelineDoc, points: &[PointDoc]) -> Result<()> {
-        let is_kept = |base: &&BaseSummary| !source.inventory.accepted_objects.contains(&ObjectName::Base(base.id));
-        for base in bases_of(&source.catalog, doc.timeline)?.iter().filter(is_kept) {
+    async fn copy_points(&self, source: &Catalog, doc: &TimelineDoc, points: &[PointDoc]) -> Result<()> {
+        for base in self.kept_bases(source, doc.timeline)? {
             for point in points.iter().filter(|point| point.base == base.id && is_copied(point)) {
                 self.copy_point(point).await?;
             }
@@ -122,7 +111,7 @@ impl Copier {
     }
 
     /// Adds all that the copy lacks of its newest timeline.
-    pub(super) async fn fill(&self, source: &WholeSource, doc: &TimelineDoc) -> Result<()> {
+    pub(super) async fn fill(&self, source: &Catalog, doc: &TimelineDoc) -> Result<()> {
         let lack = self.find_lack(source, &Catalog::load(&self.to).await?, doc).await?;
         let mut unusable = None;
         for base in &lack.bases {
@@ -140,12 +129,7 @@ impl Copier {
             pin.release().await;
             unusable = split_object_error(filled)?.err().or(unusable);
         }
-        let Some(error) = unusable else { return Ok(()) };
-        let what = format!("cannot copy all history from {}", self.from.url());
-        let why = format!(
-            "{error}; to copy the rest without it, run `mainstay backup verify --accept-loss` on that repository"
-        );
-        Err(Error::Uncopied { what, why })
+        unusable.map_or(Ok(()), |error| Err(self.lost_in_source(error)))
     }
 
     async fn fill_log(&self, doc: &TimelineDoc, range: LogRange) -> Result<()> {
@@ -167,10 +151,9 @@ impl Copier {
         inventory::record_filled(&self.to, range).await
     }
 
-    async fn find_lack(&self, source: &WholeSource, copy: &Catalog, doc: &TimelineDoc) -> Result<Lack> {
+    async fn find_lack(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc) -> Result<Lack> {
         let timeline = doc.timeline;
-        let mut bases = bases_of(&source.catalog, timeline)?;
-        bases.retain(|base| !source.inventory.accepted_objects.contains(&ObjectName::Base(base.id)));
+        let mut bases = self.kept_bases(source, timeline)?;
         let reports = self.target.damage_reports().await?;
         let wanted = self.restorable_records(source, doc, &bases).await?;
         let held = records_in(&self.target, copy.archive(timeline), timeline, &reports).await?;
@@ -190,14 +173,14 @@ impl Copier {
     /// Returns the records of a timeline that the source can restore: those that follow a base backup or the start without a gap.
     async fn restorable_records(
         &self,
-        source: &WholeSource,
+        source: &Catalog,
         doc: &TimelineDoc,
         bases: &[BaseSummary],
     ) -> Result<RangeInclusiveSet<u64>> {
         let timeline = doc.timeline;
-        let archive = source.catalog.archive(timeline);
+        let archive = source.archive(timeline);
         let mut records = records_in(&self.source, archive, timeline, &DamageReports::default()).await?;
-        source.inventory.accepted_log.of(timeline).into_iter().for_each(|lost| records.remove(lost));
+        self.at_start.inventory.accepted_log.of(timeline).into_iter().for_each(|lost| records.remove(lost));
         let mut starts: BTreeSet<_> = bases.iter().map(|base| base.at.lsn.next().0).collect();
         if records.contains(&doc.start_lsn.0) && self.can_restore_start(doc).await? {
             starts.insert(doc.start_lsn.0);
@@ -213,16 +196,10 @@ impl Copier {
     }
 
     /// Fails if the two repositories have different records at `lsn` \[I14\].
-    async fn check_same_history(
-        &self,
-        source: &WholeSource,
-        copy: &Catalog,
-        doc: &TimelineDoc,
-        lsn: Lsn,
-    ) -> Result<()> {
+    async fn check_same_history(&self, source: &Catalog, copy: &Catalog, doc: &TimelineDoc, lsn: Lsn) -> Result<()> {
         let timeline = doc.timeline;
         let (theirs, ours) = futures::try_join!(
-            position_in(&self.source, doc, source.catalog.archive(timeline), lsn),
+            position_in(&self.source, doc, source.archive(timeline), lsn),
             position_in(&self.target, doc, copy.archive(timeline), lsn)
         )?;
         if theirs.zip(ours).is_none_or(|(theirs, ours)| theirs.chain == ours.chain) {

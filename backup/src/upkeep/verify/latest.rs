@@ -46,7 +46,7 @@ pub async fn verify_latest(
 
 impl Sample {
     /// Chooses objects at random, until their sizes add up to the share.
-    fn choose(self, mut objects: Vec<(ObjectName, u64)>) -> HashSet<ObjectName> {
+    fn choose(&self, mut objects: Vec<(ObjectName, u64)>) -> HashSet<ObjectName> {
         let total: u64 = objects.iter().map(|(_, bytes)| bytes).sum();
         let (budget, mut chosen, mut used) = (total as f64 * self.share, HashSet::new(), 0);
         objects.sort_by_cached_key(|(name, _)| self.rank(name));

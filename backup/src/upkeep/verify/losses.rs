@@ -15,7 +15,7 @@ use crate::catalog::{Catalog, TimelineArchive};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName, WalName};
 use crate::repository::Repository;
-use crate::repository::documents::GapDoc;
+use crate::repository::documents::{GapDoc, PointDoc};
 use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
 use crate::restore::plan::LatestRestore;
@@ -32,7 +32,23 @@ const fn records_of(name: WalName) -> LogRange {
     LogRange { timeline: name.timeline, first: name.first, last: name.last }
 }
 
-/// Accepts the lost or damaged base backups, restore points and records among `findings`, so that [`verify`](super::verify) no longer
+impl Finding {
+    /// Returns the object, if the operator can give it up.
+    fn acceptable(&self) -> Option<ObjectName> {
+        use ObjectName::{Base, Epoch, Gap, Manifest, Point, Table, Timeline, Wal};
+        let name = ObjectName::parse(&self.object).filter(|_| self.problem != FROZEN)?;
+        matches!(name, Base(_) | Point(_) | Table(_) | Manifest(_) | Wal(_) | Timeline(_) | Epoch(..) | Gap(..))
+            .then_some(name)
+    }
+
+    /// Whether this is a loss of history, which [`accept_losses`] can accept.
+    #[must_use]
+    pub fn can_be_accepted(&self) -> bool {
+        self.acceptable().is_some()
+    }
+}
+
+/// Accepts the lost or damaged documents and records among `findings`, so that [`verify`](super::verify) no longer
 /// counts them as problems. Returns the other findings, which cannot be accepted.
 ///
 /// # Errors
@@ -49,12 +65,12 @@ pub fn accept_losses<'a>(repository: &'a Repository, findings: &'a [Finding]) ->
         let mut contents = BTreeSet::new();
         let mut others = Vec::new();
         for finding in findings {
-            match ObjectName::parse(&finding.object).filter(|_| finding.problem != FROZEN) {
-                Some(name @ (ObjectName::Base(_) | ObjectName::Point(_))) => _ = losses.objects.insert(name),
+            match finding.acceptable() {
                 Some(name @ (ObjectName::Table(_) | ObjectName::Manifest(_))) => _ = contents.insert(name),
                 Some(ObjectName::Wal(name)) => losses.log.push(records_of(name)),
-                Some(ObjectName::Inventory(_)) => {}
-                _ => others.push(finding.clone()),
+                Some(name) => _ = losses.objects.insert(name),
+                None if matches!(ObjectName::parse(&finding.object), Some(ObjectName::Inventory(_))) => {}
+                None => others.push(finding.clone()),
             }
         }
         // The base backups are given up, and not their tables: a later one may upload the same table again.
@@ -104,14 +120,14 @@ impl Verifier {
         }
     }
 
-    /// Reports the base backups and restore points that were written, and that are gone without a prune.
+    /// Reports the base backups and restore points that were written and are gone without a prune, and the damaged restore points.
     pub(super) async fn report_lost_documents(&mut self, bases: &[ListedObject]) -> Result<()> {
         let (points, _) = self.access.list(ListingScope::Points).await?;
         let present: BTreeSet<_> = bases.iter().chain(&points).map(|listed| listed.name).collect();
         for name in &self.inventory.objects - &present {
             self.report(name, "is missing, and the inventory has no record that it was deleted on purpose");
         }
-        Ok(())
+        self.read_documents(points, |d: &PointDoc| (d.cluster, ObjectName::Point(d.name)), |_, _| ()).await
     }
 
     /// Reports the parts of a gap that nobody has accepted.
