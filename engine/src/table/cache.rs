@@ -49,9 +49,7 @@ impl Weighter<CacheKey, Arc<Block>> for ByteWeigher {
 
 /// Returns the new capacity of a cache that has `now` bytes and may use `most`, or `None` to leave it unchanged.
 ///
-/// The capacity shrinks at once but grows only by several steps. A change takes all locks of the cache, and it forgets
-/// some of the evicted blocks that `quick_cache` remembers. After many small changes it would remember none, and could
-/// not tell which blocks are read often.
+/// The capacity shrinks at once but grows only by several steps, because a change takes all locks of the cache.
 const fn new_capacity(now: u64, most: u64, step: u64) -> Option<u64> {
     let new = if most > step { most - most % step } else { most };
     if new < now || new >= now.saturating_add(2 * step) { Some(new) } else { None }

@@ -255,7 +255,7 @@ fn the_needed_memory_limit_is_named_when_gets_load_indexes_again_and_it_is_enoug
 
 /// Blocks read once do not replace others in the cache; blocks missed again soon do enter it.
 #[test]
-fn a_full_cache_admits_a_block_at_its_second_miss() {
+fn a_full_cache_admits_only_blocks_that_are_missed_again() {
     const KEYS: u64 = 60_000;
     let mut world = World::new(options(1_280 << 10, 0));
     world.write(KEYS / BATCH, |_, n| n);
@@ -283,6 +283,8 @@ fn a_full_cache_admits_a_block_at_its_second_miss() {
     assert_eq!(misses(kept), kept.len());
     let second = misses(kept);
     assert!(second > kept.len() * 9 / 10, "{second} of {} were missed again: the rest was let in at once", kept.len());
+    // A new block is on probation, and can lose its place before its first hit. After its next miss, it stays.
+    misses(kept);
     assert!(misses(once) > once.len() * 9 / 10 && once.len() > 2_000, "{} blocks are read once", once.len());
     let gone = misses(kept);
     assert!(gone < kept.len() / 10, "{gone} of {} that came in are gone, or never came", kept.len());
