@@ -32,8 +32,6 @@ pub(super) enum Ambiguity {
     },
     /// An expiry has passed, but would be plausible in seconds or milliseconds.
     EarlyExpiry(u64),
-    /// An expiry is over 50,000 years away, but would be plausible in nanoseconds.
-    LateExpiry(u64),
     /// A time to live is about 60 years, but would be plausible as a Unix time.
     LongTtl(u64),
     /// An expiry has an exponent, and too few digits to name a second.
@@ -58,11 +56,9 @@ impl Ambiguity {
         }
     }
 
-    /// Finds a number that is far away in its own unit, and a Unix time between 2023 and 2039 in another one.
-    pub(super) fn of_far_expiry(ttl_ms: Option<u64>, expiry_us: Option<u64>) -> Option<Self> {
-        let is_near = |seconds: u64| (1_700_000_000..2_200_000_000).contains(&seconds);
-        let long_ttl = ttl_ms.filter(|ms| is_near(ms / 1000)).map(Self::LongTtl);
-        long_ttl.or_else(|| expiry_us.filter(|ns| is_near(ns / 1_000_000_000)).map(Self::LateExpiry))
+    /// Finds a time to live that is also a Unix time between 2023 and 2039. An expiry has no such check, because `export` can print any.
+    pub(super) fn of_ttl(ms: u64) -> Option<Self> {
+        (1_700_000_000_000..2_200_000_000_000).contains(&ms).then_some(Self::LongTtl(ms))
     }
 
     /// Describes both readings.
@@ -91,9 +87,6 @@ impl Ambiguity {
             Self::EarlyExpiry(us) => {
                 format!("\"expiry_us\" {us} is before 1974, so it may be in seconds or milliseconds")
             }
-            Self::LateExpiry(us) => {
-                format!("\"expiry_us\" {us} is over 50,000 years away, so it may be in nanoseconds")
-            }
             Self::LongTtl(ms) => format!("\"ttl_ms\" {ms} is over 50 years, so it may be a Unix time"),
             Self::RoundedExpiry(text) => format!("\"expiry_us\" is {text}, so a spreadsheet may have rounded it"),
         }
@@ -108,7 +101,7 @@ impl Ambiguity {
             Self::Total => "remove that row".to_owned(),
             Self::RecordAboveHeader => "move the header to the top of the file".to_owned(),
             Self::Column { meant, .. } => format!("name the column {meant:?}{}", unit_of(meant)),
-            Self::EarlyExpiry(_) | Self::LateExpiry(_) | Self::LongTtl(_) => {
+            Self::EarlyExpiry(_) | Self::LongTtl(_) => {
                 format!("convert the numbers: {EXPIRY_UNITS}")
             }
             Self::RoundedExpiry(_) => "save that column with all its digits".to_owned(),
@@ -124,7 +117,7 @@ impl Ambiguity {
             Self::RecordAboveHeader => "ignores the lines above the header",
             Self::Column { .. } => "ignores the column",
             Self::EarlyExpiry(_) => "leaves such records out as expired",
-            Self::LateExpiry(_) | Self::LongTtl(_) | Self::RoundedExpiry(_) => "uses the number as it is",
+            Self::LongTtl(_) | Self::RoundedExpiry(_) => "uses the number as it is",
         }
     }
 }

@@ -50,8 +50,8 @@ impl BatchReader {
         let mut repeats = RepeatCounter::default();
         let mut expired = 0;
         while let Some((line, ParsedLine { mut operation, expiry_us, lost })) = self.next(&mut format)? {
-            if let Some(far) = Ambiguity::of_far_expiry(operation.ttl_ms(), expiry_us) {
-                self.rule.check(line, far).map_err(|far| InputError::at(line, far))?;
+            if let Some(long) = operation.ttl_ms().and_then(Ambiguity::of_ttl) {
+                self.rule.check(line, long).map_err(|cause| InputError::at(line, cause))?;
             }
             if let Some(expiry_us) = expiry_us {
                 let left_us = self.time_left_us(line, expiry_us).map_err(|cause| InputError::at(line, cause))?;

@@ -276,7 +276,6 @@ fn a_line_with_two_readings_is_refused_unless_the_import_is_literal() {
         ("key,value,isDeleted\na,4,true\n", 1, "\"delete\"", "4"),
         ("key,value,valid_until\na,4,2031-01-01\n", 1, "\"expiry_us\"", "4"),
         ("key,value,ttl_ms\na,2,\nb,1,1900000000000\n", 3, "Unix time", "2"),
-        ("key,value,expiry_us\na,2,\nb,1,1900000000000000000\n", 3, "nanoseconds", "2"),
         ("key,value,deleted\na,4,true\n", 1, "\"delete\"", "4"),
         ("key,value,expiry_us\na,2,\na,1,1900000000\n", 3, "microseconds", "2"),
         ("key,value,expiry_us\na,2,\nb,1,1.9E+15\n", 3, "rounded", "2"),
