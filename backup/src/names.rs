@@ -154,8 +154,9 @@ fn fence_stem(number: u64) -> String {
     format!("owner/{:014x}/{number:016x}", number / FENCES_PER_GROUP)
 }
 
-/// Number of entries in one directory of the inventory. The first one of each directory repeats all that came before.
-pub(crate) const ENTRIES_PER_GROUP: u64 = 256;
+/// Number of entries in one directory of the inventory. The first one of each directory repeats all that came before, so
+/// this is also the most entries that a reader needs.
+pub(crate) const ENTRIES_PER_GROUP: u64 = 64;
 /// Begins the name of a restore point that keeps the tables of an instant restore.
 pub(crate) const INSTANT_POINT: &str = "instant-";
 
@@ -262,7 +263,7 @@ impl fmt::Display for ObjectName {
             ObjectName::Probe(id) => write!(f, "probe/{id}"),
             ObjectName::Recovery(h) => write!(f, "recovery/{h}.json"),
             ObjectName::Objectives(us) => write!(f, "objectives/{us:016x}.json"),
-            ObjectName::Inventory(n) => write!(f, "inventory/{:014x}/{n:016x}.json", n / ENTRIES_PER_GROUP),
+            ObjectName::Inventory(n) => write!(f, "inventory/{:015x}/{n:016x}.json", n / ENTRIES_PER_GROUP),
             ObjectName::Damage(name, us) => {
                 write!(f, "damage/{}.{us:016x}", name.object().to_string().replace('/', "_"))
             }
@@ -386,7 +387,7 @@ impl ListingScope {
             ListingScope::Probes => "probe".to_owned(),
             ListingScope::Recoveries => "recovery".to_owned(),
             ListingScope::Objectives => "objectives".to_owned(),
-            ListingScope::Inventory(group) => format!("inventory/{group:014x}"),
+            ListingScope::Inventory(group) => format!("inventory/{group:015x}"),
             ListingScope::Damage => "damage".to_owned(),
         })
     }

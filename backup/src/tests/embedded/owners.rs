@@ -9,6 +9,7 @@ use mainstay_engine::clock::SimClock;
 use mainstay_engine::{Db, Env, TimelineId};
 
 use super::{PATIENCE, Place, keys, until_problem};
+use crate::names::ENTRIES_PER_GROUP;
 use crate::tests::in_bucket;
 use crate::{Backups, Repository, RestoreOptions, RestorePlan, Target, plan, restore};
 
@@ -156,7 +157,11 @@ fn a_start_costs_the_same_after_hundreds() {
         let (requests, has_upkeep) = (port.requests().len(), bucket.names("p/base/").len() > bases);
         println!("start {start}: {requests} requests");
         assert!(is_protected(&backups), "{:?}", backups.status());
-        assert!(requests <= if has_upkeep { 400 } else { 60 }, "{:#?}", port.requests());
+        // A new directory of the inventory begins with the sum of the last one.
+        let entries =
+            port.requests().iter().filter(|r| r.method == "GET" && r.object().starts_with("p/inventory/")).count();
+        assert!(entries as u64 <= ENTRIES_PER_GROUP);
+        assert!(requests - entries <= if has_upkeep { 400 } else { 60 }, "{:#?}", port.requests());
     }
     assert_eq!(bucket.names("p/base/").len(), 6);
 }
