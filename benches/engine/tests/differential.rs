@@ -14,7 +14,7 @@ use mainstay_engine::store::{Durability, Identity, Store, Workers};
 use mainstay_engine::tree::{ReadOnly, Scan, View};
 use mainstay_engine::value::Value;
 use mainstay_engine::{ClusterId, Env, Options, TimelineId};
-use redb::{Database, ReadTransaction, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 
 const KEYS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("keys");
 
@@ -204,8 +204,8 @@ impl Both {
                     Op::DeleteRange(start, end) => {
                         batch.delete_range(start, end).unwrap();
                         match end.as_slice() {
-                            [] => table.retain_in::<&[u8], _>(start.as_slice().., |_, _| false).unwrap(),
-                            end => table.retain_in::<&[u8], _>(start.as_slice()..end, |_, _| false).unwrap(),
+                            [] => table.retain_in(start.as_slice().., |_, _| false).unwrap(),
+                            end => table.retain_in(start.as_slice()..end, |_, _| false).unwrap(),
                         }
                         self.counts.range_deletes += 1;
                         touched.extend([start.clone(), end.clone()]);
@@ -369,7 +369,7 @@ fn same_range(
     limit: usize,
 ) -> Result<(), String> {
     let table = read.open_table(KEYS).unwrap();
-    let range = if end.is_empty() { table.range::<&[u8]>(start..) } else { table.range::<&[u8]>(start..end) }.unwrap();
+    let range = if end.is_empty() { table.range(start..) } else { table.range(start..end) }.unwrap();
     let all = range.map(|e| e.map(|(key, value)| (key.value().to_vec(), value.value().to_vec())).unwrap());
     let theirs: Answer = if reverse { all.rev().take(limit).collect() } else { all.take(limit).collect() };
     let ours = ours(view.scan(Keyspace::USER, start, end, reverse), limit);
@@ -379,7 +379,7 @@ fn same_range(
 /// Compares the entries whose keys start with `prefix`. redb has no such scan, so this filters a range.
 fn same_prefix(view: &View, read: &ReadTransaction, prefix: &[u8], reverse: bool, limit: usize) -> Result<(), String> {
     let table = read.open_table(KEYS).unwrap();
-    let from = table.range::<&[u8]>(prefix..).unwrap();
+    let from = table.range(prefix..).unwrap();
     let from = from.map(|e| e.map(|(key, value)| (key.value().to_vec(), value.value().to_vec())).unwrap());
     let mut all: Answer = from.take_while(|(key, _)| key.starts_with(prefix)).collect();
     if reverse {

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use redb::{Builder, Database, Durability, ReadableDatabase, TableDefinition};
+use redb::{Builder, Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 
 use super::{Engine, bounds};
 
@@ -79,7 +79,7 @@ impl Engine for Redb {
     ) -> Result<usize> {
         let table = self.0.begin_read()?.open_table(KEYS)?;
         let mut count = 0;
-        for entry in table.range::<&[u8]>(bounds(from, to))?.take(limit) {
+        for entry in table.range(bounds(from, to))?.take(limit) {
             let (key, value) = entry?;
             see(key.value(), value.value());
             count += 1;
