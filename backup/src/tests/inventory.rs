@@ -144,7 +144,8 @@ async fn a_new_group_of_entries_needs_none_of_the_earlier_ones_and_forgets_no_lo
     lose_oldest(&store, &oldest, 20).await;
     let entry = ObjectName::Inventory(2).to_string();
     damage(&store, &entry, 9).await;
-    let (node, lost) = (repository(&store), found(&store).await);
+    let node = repository(&store);
+    let lost = found(&store).await;
     assert!(lost.len() == 3 && lost[0].starts_with(&entry), "{lost:?}");
     // Several writers compete for each number.
     for _ in 0..ENTRIES_PER_GROUP / 4 {

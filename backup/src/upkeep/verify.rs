@@ -403,7 +403,9 @@ impl Verifier {
         last: Lsn,
         progress: ProgressCallback<'_>,
     ) -> Result<()> {
-        let (access, sample, mut before) = (self.access.clone(), self.sample.clone(), None);
+        let access = self.access.clone();
+        let sample = self.sample.clone();
+        let mut before = None;
         let mut parts = access.list_in_parts(ListingScope::Log(timeline));
         while let Some((listed, _)) = parts.try_next().await? {
             let objects = listed.iter().filter(|l| sample.contains(&l.name)).filter_map(wal_object);
@@ -414,7 +416,9 @@ impl Verifier {
 
     /// Checks each table and manifest of these base backups once.
     async fn check_bases(&mut self, bases: Vec<BaseSummary>, progress: ProgressCallback<'_>) -> Result<()> {
-        let (mut bases, mut seen, sample) = (bases.into_iter(), HashSet::new(), self.sample.clone());
+        let mut bases = bases.into_iter();
+        let mut seen = HashSet::new();
+        let sample = self.sample.clone();
         while bases.len() > 0 {
             let mut next: Vec<BlobToVerify> = Vec::new();
             while next.len() < NAMES_AHEAD

@@ -144,7 +144,8 @@ impl Verifier {
             self.out.accepted_gaps.push(AcceptedGap { timeline, first_lsn, last_lsn });
         }
         for part in accepted.gaps(&whole) {
-            let (first, last) = (Lsn(*part.start()), Lsn(*part.end()));
+            let first = Lsn(*part.start());
+            let last = Lsn(*part.end());
             let epoch = archive.epochs.values().filter(|f| f.start_lsn <= first).map(|f| f.epoch).max();
             let name = WalName::new(timeline, epoch.unwrap_or_default(), first, last);
             self.report(ObjectName::Wal(name), format!("is missing: nothing in LSN {first}-{last} can be restored"));
