@@ -175,7 +175,7 @@ pub struct RestorePlan {
     /// The entry of `problems` that says that the versions in the bucket show a longer log.
     #[serde(skip)]
     pub lost_end: Option<String>,
-    /// The entry of `notes` that says that the end of the log could not be checked against the versions in the bucket.
+    /// The entry of `notes` that says that the end of the log could not be checked against the inventory or the versions in the bucket.
     #[serde(skip)]
     pub unchecked_end: Option<String>,
     /// The number of the owner's fence, if that is a database which has closed. The restored data may then take over at once.

@@ -75,6 +75,15 @@ async fn a_restore_to_the_latest_state_misses_the_recorded_end_until_its_loss_is
 }
 
 #[tokio::test]
+async fn a_check_of_the_latest_state_says_that_it_cannot_read_the_inventory() {
+    let (store, ..) = archived().await;
+    let unchecked = async || verify_latest(&repository(&store), None, 1.0, |_, _| ()).await.unwrap().unchecked;
+    assert_eq!(unchecked().await, None);
+    damage(&store, &names(&store, "inventory").await[0], 30).await;
+    assert!(unchecked().await.unwrap().contains("the inventory cannot be read"));
+}
+
+#[tokio::test]
 async fn the_loss_of_any_document_that_a_restore_does_without_can_be_accepted() {
     for kind in ["base", "point", "fence", "timeline"] {
         for is_removed in [true, false] {

@@ -20,26 +20,34 @@ fn lost_after(plan: &RestorePlan, inventory: &Inventory) -> Option<LogRange> {
     (lost.first <= lost.last && !inventory.accepted_log.contains(lost)).then_some(lost)
 }
 
+fn note_unchecked(plan: &mut RestorePlan) {
+    let text = "could not check whether the end of the log was deleted: the inventory cannot be read";
+    plan.unchecked_end = Some(text.to_owned());
+    plan.notes.push(text.to_owned());
+}
+
 impl PlanRequest<'_> {
     /// Plans a restore to the latest state. The plan has a problem if the log was longer.
     pub(super) async fn answer_with_inventory(self, repository: &Repository) -> Result<(RestorePlan, Planner)> {
         let read = timeout(HINT_TIMEOUT, async { inventory::read(&repository.access().await?).await });
         let (answer, read) = futures::join!(self.answer(repository), read);
-        let (mut plan, planner) = answer?;
+        let (mut plan, mut planner) = answer?;
         let Ok(Ok(inventory)) = read else {
-            plan.notes.push("could not read the inventory, which says where the log has ended".to_owned());
+            note_unchecked(&mut plan);
             return Ok((plan, planner));
         };
         let inventory = inventory.unwrap_or_default();
-        if lost_after(&plan, &inventory).is_none() {
-            return Ok((plan, planner));
+        if lost_after(&plan, &inventory).is_some() {
+            // A running cluster may have archived these records after the plan's listing.
+            (plan, planner) = self.answer(repository).await?;
         }
-        // A running cluster may have archived these records after the plan's listing.
-        let (mut plan, planner) = self.answer(repository).await?;
         if let Some(LogRange { timeline, first, last }) = lost_after(&plan, &inventory) {
             let epoch = plan.slices.last().map_or(plan.base.at.epoch, |slice| slice.name.epoch);
             let name = ObjectName::Wal(WalName::new(timeline, epoch, first, last));
             plan.problems.push(format!("{name} is missing: LSN {first}-{last} were archived, and cannot be restored"));
+        }
+        if inventory.lost_entry.is_some() {
+            note_unchecked(&mut plan);
         }
         Ok((plan, planner))
     }
