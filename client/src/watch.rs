@@ -71,6 +71,9 @@ pub struct Change {
     pub commit_ts_us: u64,
     /// The operations, in order.
     pub operations: Vec<Operation>,
+    /// Whether the node has deleted these keys because their time to live or their lease has ended. A primary of a release before
+    /// 0.9.0 does not say so.
+    pub is_expiry: bool,
 }
 
 impl Change {
@@ -290,7 +293,13 @@ fn change(e: v1::WatchEvent) -> Change {
             Op::Increment(_) => return None,
         })
     });
-    Change { lsn: e.lsn, epoch: e.epoch, commit_ts_us: e.commit_ts_us, operations: operations.collect() }
+    Change {
+        lsn: e.lsn,
+        epoch: e.epoch,
+        commit_ts_us: e.commit_ts_us,
+        operations: operations.collect(),
+        is_expiry: e.is_expiry,
+    }
 }
 
 impl Client {
@@ -313,6 +322,18 @@ impl Client {
     /// The same as [`Client::watch_with`].
     pub async fn watch(&self, from_lsn: u64, prefix: impl Into<Vec<u8>>, to_lsn: u64) -> Result<Changes> {
         Ok(Changes::new(Some(self.watcher(from_lsn, prefix.into(), to_lsn).await?)))
+    }
+
+    /// Checks that the log of the primary has a record. `history` identifies it, as in `WatchRequest.history`. The user must be allowed
+    /// to read `prefix`.
+    ///
+    /// # Errors
+    /// `LOG_GONE` if the log has released that record, or has another one. Otherwise the same as [`Client::watch_with`].
+    #[doc(hidden)]
+    pub async fn check_history(&self, history: &[u8], prefix: &[u8]) -> Result<()> {
+        let request =
+            v1::WatchRequest { history: history.to_vec().into(), prefix: prefix.to_vec().into(), ..Default::default() };
+        self.watch_here(request, self.end()).await.map(drop)
     }
 
     /// Returns the changes from now on, until their stream breaks.

@@ -509,6 +509,10 @@ pub struct WatchEvent {
     /// Identifies all writes up to this event; see `WatchRequest.history`. Empty if the node does not have them yet.
     #[prost(bytes = "bytes", tag = "5")]
     pub history: ::prost::bytes::Bytes,
+    /// The node has deleted these keys, because their time to live or their lease has ended. Never set if the release of the node is older
+    /// than 0.9.0.
+    #[prost(bool, tag = "6")]
+    pub is_expiry: bool,
 }
 /// Describes an error. It is in the details of the gRPC status, or in the reply of a pipeline.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -203,8 +203,7 @@ pub(super) fn event(c: RecordChange) -> v1::WatchEvent {
     let operations = c.operations.into_iter().map(|o| {
         let op = match o {
             ChangeOperation::Put(key, value) => {
-                // At least 1, because 0 means that the key does not expire.
-                let ttl_ms = value.expiry.map_or(0, |e| e.0.saturating_sub(c.ts.0).div_ceil(1000).max(1));
+                let ttl_ms = value.ttl_ms(c.ts);
                 Op::Put(v1::Put { key, value: value.data, ttl_ms, ..Default::default() })
             }
             ChangeOperation::Delete(key) => Op::Delete(v1::Delete { key }),
@@ -215,7 +214,14 @@ pub(super) fn event(c: RecordChange) -> v1::WatchEvent {
         v1::Operation { op: Some(op) }
     });
     let history = c.seen.map(SeenRecord::encode).unwrap_or_default();
-    v1::WatchEvent { lsn: c.lsn.0, epoch: c.epoch.0, commit_ts_us: c.ts.0, operations: operations.collect(), history }
+    v1::WatchEvent {
+        lsn: c.lsn.0,
+        epoch: c.epoch.0,
+        commit_ts_us: c.ts.0,
+        operations: operations.collect(),
+        history,
+        is_expiry: c.is_expiry,
+    }
 }
 
 #[tonic::async_trait]

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use mainstay_backup::author::Author;
 use mainstay_engine::batch::{Keyspace, Op, ops};
 use mainstay_engine::record::{Kind, Record};
 use mainstay_engine::value::Value;
@@ -80,6 +81,12 @@ impl StoredValue {
         let Value { expiry, metadata, data } = Value::decode(envelope)?;
         Ok(Self { data: envelope.slice_ref(data), metadata: envelope.slice_ref(metadata), expiry })
     }
+
+    /// Returns the milliseconds from a commit until the value expires. That is at least 1, because 0 means that it does not expire.
+    #[must_use]
+    pub fn ttl_ms(&self, committed: CommitTs) -> u64 {
+        self.expiry.map_or(0, |expiry| expiry.0.saturating_sub(committed.0).div_ceil(1000).max(1))
+    }
 }
 
 /// The value of a key before a change and its LSN, if there was one.
@@ -107,6 +114,8 @@ pub struct RecordChange {
     pub ts: CommitTs,
     /// The record's operations, in order. They share one copy of the record.
     pub operations: Vec<ChangeOperation>,
+    /// Whether the node has deleted the keys, because their time to live or their lease has ended.
+    pub is_expiry: bool,
     /// Whether this is the first record after a restore or a forced failover.
     pub follows_gap: bool,
     /// What a client needs to resume after this change, if this node has it.
@@ -118,7 +127,11 @@ pub struct RecordChange {
 }
 
 impl RecordChange {
-    pub(crate) fn decode(record: &Record<'_>) -> Result<Self, Error> {
+    /// Reads the changes of a record.
+    ///
+    /// # Errors
+    /// The record is malformed.
+    pub fn decode(record: &Record<'_>) -> Result<Self, Error> {
         let body = Bytes::copy_from_slice(record.body);
         let decode = |op: Result<Op<'_>, Error>| {
             Ok(match op? {
@@ -136,12 +149,25 @@ impl RecordChange {
         operations.shrink_to_fit();
         let bytes = size_of::<Self>() + body.len() + size_of_val(operations.as_slice());
         let follows_gap = follows_gap(record);
-        let (seen, shared) = (Some(record.position().into()), Arc::default());
-        Ok(Self { lsn: header.lsn, epoch: header.epoch, ts: header.ts, operations, follows_gap, seen, bytes, shared })
+        // Most records begin with a put, and need no second pass.
+        let is_expiry = matches!(operations.first(), Some(ChangeOperation::Delete(_)))
+            && Author::of(record) == Some(Author::Expiry);
+        Ok(Self {
+            lsn: header.lsn,
+            epoch: header.epoch,
+            ts: header.ts,
+            operations,
+            is_expiry,
+            follows_gap,
+            seen: Some(record.position().into()),
+            bytes,
+            shared: Arc::default(),
+        })
     }
 
     /// Returns the part of the change that concerns a range, or `None` if there is none.
-    pub(super) fn within(&self, range: &KeyRange) -> Option<Self> {
+    #[must_use]
+    pub fn within(&self, range: &KeyRange) -> Option<Self> {
         let select = |op: &ChangeOperation| match op {
             ChangeOperation::Put(key, _) | ChangeOperation::Delete(key) => range.contains(key).then(|| op.clone()),
             ChangeOperation::DeleteRange(deleted) => range.intersection(deleted).map(ChangeOperation::DeleteRange),

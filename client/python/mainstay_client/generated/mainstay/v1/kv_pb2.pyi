@@ -415,18 +415,20 @@ class WatchRequest(_message.Message):
     def __init__(self, from_lsn: _Optional[int] = ..., prefix: _Optional[bytes] = ..., to_lsn: _Optional[int] = ..., history: _Optional[bytes] = ...) -> None: ...
 
 class WatchEvent(_message.Message):
-    __slots__ = ("lsn", "epoch", "commit_ts_us", "operations", "history")
+    __slots__ = ("lsn", "epoch", "commit_ts_us", "operations", "history", "is_expiry")
     LSN_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     COMMIT_TS_US_FIELD_NUMBER: _ClassVar[int]
     OPERATIONS_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
+    IS_EXPIRY_FIELD_NUMBER: _ClassVar[int]
     lsn: int
     epoch: int
     commit_ts_us: int
     operations: _containers.RepeatedCompositeFieldContainer[Operation]
     history: bytes
-    def __init__(self, lsn: _Optional[int] = ..., epoch: _Optional[int] = ..., commit_ts_us: _Optional[int] = ..., operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., history: _Optional[bytes] = ...) -> None: ...
+    is_expiry: bool
+    def __init__(self, lsn: _Optional[int] = ..., epoch: _Optional[int] = ..., commit_ts_us: _Optional[int] = ..., operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., history: _Optional[bytes] = ..., is_expiry: bool = ...) -> None: ...
 
 class ErrorDetail(_message.Message):
     __slots__ = ("code", "primary", "epoch", "current", "message")
