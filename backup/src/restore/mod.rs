@@ -3,6 +3,8 @@
 //! [`crate::restore::destination`] makes sure that no node opens a partial restore.
 //! This module never chooses a base, an object or a target. If an object is unusable, it asks for another plan.
 
+mod archived_keys;
+mod cursor;
 pub mod destination;
 pub mod follow;
 pub mod plan;
@@ -45,6 +47,8 @@ use crate::repository::table_copy::{SyncPolicy, download_table};
 use crate::restore::destination::{Destination, remove_manifest, with_suffix};
 use crate::restore::follow::{NEW_STANDBY, STANDBY};
 use crate::restore::plan::RestorePlan;
+pub use archived_keys::ArchivedKeys;
+pub use cursor::LogCursor;
 pub use prefix::{RestoredKeys, restore_keys};
 use resume::ReplayStart;
 
@@ -156,7 +160,8 @@ pub fn restore<'a>(
     Box::pin(async move {
         let env = repository.env();
         let began_us = env.clock.wall().0;
-        let (plan, restored) = with_fallback(repository, plan, dir, options, execute).await?;
+        let attempt = |plan| Box::pin(async move { execute(repository, &plan, dir, options).await }) as _;
+        let (plan, restored) = with_fallback(repository, plan, dir, options, attempt).await?;
         if options.new_cluster.is_none() && !options.standby {
             let recovery = Recovery { began_us, ..Recovery::of_restore(&plan, &restored, env.clock.wall().0) };
             record::leave(env, dir, recovery).await;
@@ -165,19 +170,17 @@ pub fn restore<'a>(
     })
 }
 
-type Attempt<T> = for<'a> fn(&'a Repository, &'a RestorePlan, &'a Path, &'a RestoreOptions) -> BoxFuture<'a, Result<T>>;
-
 /// Repeats an attempt with other objects, as long as it finds one unusable.
-async fn with_fallback<T>(
+async fn with_fallback<'a, T>(
     repository: &Repository,
     plan: &RestorePlan,
     dir: &Path,
     options: &RestoreOptions,
-    attempt: Attempt<T>,
+    attempt: impl Fn(RestorePlan) -> BoxFuture<'a, Result<T>>,
 ) -> Result<(RestorePlan, T)> {
     let (mut plan, mut unusable) = (plan.clone(), Vec::new());
     loop {
-        let error = match attempt(repository, &plan, dir, options).await {
+        let error = match attempt(plan.clone()).await {
             Ok(restored) => return Ok((plan, restored)),
             Err(e) if options.stop.is_cancelled() => return Err(e),
             Err(e) => remote::naming_table(e, &plan.base.tables),

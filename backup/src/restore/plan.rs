@@ -13,6 +13,7 @@
 //! | `latest` | whether the latest history continues a replayed or a local one |
 //! | `past` | whether a repository as of an earlier time has its whole log |
 //! | `clock` | whether the time of the cluster was right there |
+//! | `reader` | which log objects a command reads that follows one history |
 //! | `check` | whether the objects of a plan are there |
 
 mod before;
@@ -25,6 +26,7 @@ mod latest;
 mod locate;
 mod past;
 mod planner;
+mod reader;
 mod recent;
 mod recorded_end;
 mod removals;
@@ -56,6 +58,7 @@ pub(crate) use latest::is_in_latest;
 pub use latest::plan_latest;
 pub(crate) use past::check_whole;
 pub use past::last_intact;
+pub use reader::{ArchiveReader, PeriodStart};
 
 /// The state to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -330,7 +333,6 @@ impl RestorePlan {
             target_match: self.answer,
             target: self.target.clone(),
             warnings: self.problems.clone(),
-            notes: self.notes.clone(),
             ..ResolvedTarget::exact(self.timeline, self.landing_lsn, self.landing_ts)
         };
         loop {
@@ -341,6 +343,7 @@ impl RestorePlan {
                     plan.unusable.extend(self.unusable.clone());
                     return Ok(Self {
                         target_kind: self.target_kind,
+                        notes: self.notes.clone(),
                         prefix: self.prefix.clone(),
                         time_offset_us: self.time_offset_us,
                         unchecked_end: self.unchecked_end.clone(),

@@ -31,7 +31,7 @@ use crate::restore::plan::RestorePlan;
 
 /// The verified keys with a prefix, in a directory that no node can open.
 pub struct RestoredKeys {
-    excerpt: Excerpt,
+    pub(super) excerpt: Excerpt,
     destination: Destination,
     fs: Arc<dyn Fs>,
     /// Number of bytes that the last attempt has downloaded.
@@ -71,9 +71,22 @@ pub fn restore_keys<'a>(
     dir: &'a Path,
     options: &'a RestoreOptions,
 ) -> BoxFuture<'a, Result<(RestorePlan, RestoredKeys)>> {
-    Box::pin(with_fallback(repository, plan, dir, options, |repository, plan, dir, options| {
-        let build = move |access, _| build(repository, access, plan, dir, options);
-        Box::pin(with_pin(repository, plan, dir, options, build))
+    restore_prefix(repository, plan, plan.prefix.as_deref().unwrap_or_default().as_bytes(), dir, options)
+}
+
+/// Like [`restore_keys`], for a prefix that need not be text.
+pub(super) fn restore_prefix<'a>(
+    repository: &'a Repository,
+    plan: &'a RestorePlan,
+    prefix: &'a [u8],
+    dir: &'a Path,
+    options: &'a RestoreOptions,
+) -> BoxFuture<'a, Result<(RestorePlan, RestoredKeys)>> {
+    Box::pin(with_fallback(repository, plan, dir, options, move |plan| {
+        Box::pin(async move {
+            let build = |access, _| build(repository, access, &plan, prefix, dir, options);
+            with_pin(repository, &plan, dir, options, build).await
+        })
     }))
 }
 
@@ -81,10 +94,12 @@ async fn build(
     repository: &Repository,
     access: Access,
     plan: &RestorePlan,
+    prefix: &[u8],
     dir: &Path,
     options: &RestoreOptions,
 ) -> Result<RestoredKeys> {
-    let (env, prefix) = (repository.env(), plan.prefix.clone().unwrap_or_default());
+    let env = repository.env();
+    let prefix = prefix.to_vec();
     let selection = unless_stopped(options, dir, BaseSelection::of(&access, &plan.base, &prefix)).await?;
     // No later restore continues this replay, because it lacks other keys.
     let origin = format!("keys {:016x}\n", env.rng.next_u64());
@@ -97,7 +112,7 @@ async fn build(
     let BaseSelection { manifest, parts, read_bytes, .. } = selection;
     let (store_env, work, engine) = (env.clone(), destination.work.clone(), options.engine.clone());
     let create = move |manifest: Option<&[u8]>| {
-        let excerpt = Excerpt::create(store_env, &work, &engine, manifest, &tables, prefix.as_bytes())?;
+        let excerpt = Excerpt::create(store_env, &work, &engine, manifest, &tables, &prefix)?;
         parts.iter().try_for_each(|(table, _)| excerpt.verify(table.id.0))?;
         Ok(excerpt)
     };

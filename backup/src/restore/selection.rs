@@ -32,7 +32,7 @@ pub(crate) struct BaseSelection {
 }
 
 impl BaseSelection {
-    pub(crate) async fn of(access: &Access, base: &BaseDoc, prefix: &str) -> Result<Self> {
+    pub(crate) async fn of(access: &Access, base: &BaseDoc, prefix: &[u8]) -> Result<Self> {
         if base.is_empty() {
             return Ok(Self::default());
         }
@@ -64,14 +64,14 @@ fn length(ranges: &[Range<u64>]) -> u64 {
 }
 
 /// Returns the table, its needed bytes, and the number of bytes that were read.
-async fn needed(access: Access, table: TableRef, prefix: String) -> Result<(TableRef, Vec<Range<u64>>, u64)> {
+async fn needed(access: Access, table: TableRef, prefix: Vec<u8>) -> Result<(TableRef, Vec<Range<u64>>, u64)> {
     let path = table_path(Path::new(""), table.id.0);
     let mut read: Vec<(u64, Bytes)> = Vec::new();
     let mut next = table.bytes.saturating_sub(END_BYTES)..table.bytes;
     loop {
         read.push((next.start, read_range(&access, &table, next).await?));
         let known: Vec<_> = read.iter().map(|(offset, bytes)| (*offset, &bytes[..])).collect();
-        let found = extents_for_prefix(&path, table.bytes, &known, prefix.as_bytes());
+        let found = extents_for_prefix(&path, table.bytes, &known, &prefix);
         next = match found.map_err(|e| naming_table(Error::from(e), &[table]))? {
             Extents::AfterReading(range) => range,
             Extents::Needed(ranges) => return Ok((table, ranges, read.iter().map(|(_, b)| b.len() as u64).sum())),

@@ -35,7 +35,8 @@ impl<'a> UnfinishedRestore<'a> {
         dir: &'a Path,
         options: &'a RestoreOptions,
     ) -> Result<Self> {
-        let (plan, (store, destination)) = with_fallback(repository, plan, dir, options, download).await?;
+        let attempt = |plan| Box::pin(async move { download(repository, &plan, dir, options).await }) as _;
+        let (plan, (store, destination)) = with_fallback(repository, plan, dir, options, attempt).await?;
         Ok(Self { repository, options, dir, plan, store, destination })
     }
 

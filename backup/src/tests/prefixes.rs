@@ -7,19 +7,25 @@ use std::sync::Arc;
 use mainstay_engine::batch::Batch;
 use mainstay_engine::exec::Progress;
 use mainstay_engine::rng::{Rng, SeededRng};
-use mainstay_engine::tree::{CheckpointFiles, Tree};
+use mainstay_engine::tree::{CheckpointFiles, Scan, Tree};
 use mainstay_engine::value::Value;
 use mainstay_engine::{Env, Lsn, Options, Position};
 
 use super::{archive_all, primary};
+use crate::restore::ArchivedKeys;
+use crate::restore::plan::ArchiveReader;
 use crate::testing::{FaultStore, History, contents, damage, names, remove, repository};
 use crate::{BaseSource, RestoreOptions, RestorePlan, RestoredKeys, Target, create_base, plan_keys, restore_keys};
 
 type Data = BTreeMap<String, String>;
 
 pub(super) fn data_of(keys: &RestoredKeys) -> Data {
+    data_in(keys.scan())
+}
+
+fn data_in(scan: Scan) -> Data {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    let entries = keys.scan().map(Result::unwrap);
+    let entries = scan.map(Result::unwrap);
     entries.map(|entry| (text(&entry.key), text(Value::decode(&entry.envelope).unwrap().data))).collect()
 }
 
@@ -199,18 +205,67 @@ async fn a_series_of_deletes_is_followed_across_a_base_backup() {
 }
 
 #[tokio::test]
-async fn neither_the_marker_of_a_directory_nor_one_removed_key_is_chosen() {
+async fn the_marker_of_a_directory_is_not_chosen() {
     let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
-    world.put(&rng, ["a/", "a/1", "b/1"].map(str::to_owned).into_iter());
+    world.put(&rng, ["a/", "a/1"].map(str::to_owned).into_iter());
     world.delete("a/", "a0");
     world.put(&rng, ["a/", "a/2"].map(str::to_owned).into_iter());
-    world.write(|batch, _| _ = batch.delete(b"a/2").unwrap().delete(b"b/1").unwrap());
     archive_all(&store, &world.history, primary(1), 100).await;
-    let plan = plan_keys(&repository(&store), Target::Before("a/"), None, Some("a/")).await.unwrap();
-    let notes = plan.notes.join("; ");
-    assert!(plan.landing_lsn == Lsn(1) && notes.contains("there, at LSN 4"), "{plan}");
-    let as_key = plan_keys(&repository(&store), Target::Before("a/"), None, None).await.unwrap();
-    assert_eq!(as_key.landing_lsn, Lsn(2));
+    for (prefix, lsn) in [(Some("a/"), 1), (None, 2)] {
+        let plan = plan_keys(&repository(&store), Target::Before("a/"), None, prefix).await.unwrap();
+        assert_eq!(plan.landing_lsn, Lsn(lsn), "{plan}");
+    }
+}
+
+#[tokio::test]
+async fn a_later_delete_of_a_client_makes_before_name_the_targets() {
+    let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+    world.put(&rng, ["a/1", "b/1"].map(str::to_owned).into_iter());
+    world.delete("a/", "a0");
+    world.put(&rng, ["a/2", "a/3", "a/4"].map(str::to_owned).into_iter());
+    world.write(|batch, _| _ = batch.delete(b"a/2").unwrap().delete(b"b/1").unwrap());
+    world.back_up(&store, &Options::tiny()).await;
+    world.write(|batch, _| _ = batch.delete(b"a/3").unwrap());
+    world.write(|batch, _| _ = batch.delete(b"a/4").unwrap());
+    archive_all(&store, &world.history, primary(1), 100).await;
+    for prefix in [None, Some("a/")] {
+        let refusal = plan_keys(&repository(&store), Target::Before("a/"), None, prefix).await.unwrap_err().to_string();
+        let targets: Vec<_> = refusal.split("--to-lsn ").skip(1).map(|rest| &rest[..1]).collect();
+        assert!(targets == ["1", "3", "5"] && refusal.contains("in 3 writes"), "{refusal}");
+    }
+}
+
+#[tokio::test]
+async fn archived_keys_keep_each_moment_while_they_advance() {
+    let seed = mainstay_tasks::sim::seeds::one(1);
+    let (rng, store, mut world) = (SeededRng::new(seed), FaultStore::new(seed), World::default());
+    for step in 1..=200 {
+        match rng.below(10) {
+            0 => world.delete("a/1", "a/3"),
+            _ => world.put(&rng, (0..20).map(|_| format!("{}/{}", ["a", "b"][rng.below(2) as usize], rng.below(50)))),
+        }
+        if step % 60 == 0 {
+            world.back_up(&store, &Options::tiny()).await;
+        }
+    }
+    archive_all(&store, &world.history, primary(1), 5000).await;
+    let reader = ArchiveReader::open(&repository(&store), primary(1).timeline).await.unwrap();
+    let end = reader.end().await.unwrap().lsn;
+    let scratch = tempfile::tempdir().unwrap();
+    let options = RestoreOptions { engine: Options::tiny(), ..RestoreOptions::default() };
+    let mut lsn = Lsn(61 + rng.below(20));
+    let mut keys = ArchivedKeys::restore(&reader, b"a/", lsn, scratch.path(), &options).await.unwrap();
+    let mut scans = Vec::new();
+    while lsn <= end {
+        keys.advance(lsn, end).await.unwrap();
+        scans.push((lsn, keys.scan(b"a/", b"a0")));
+        lsn = Lsn(lsn.0 + rng.below(30));
+    }
+    for (lsn, scan) in scans {
+        let mut expected = world.states[lsn.0 as usize - 1].clone();
+        expected.retain(|key, _| key.starts_with("a/"));
+        assert_eq!(data_in(scan), expected, "LSN {lsn}");
+    }
 }
 
 #[tokio::test]
@@ -236,7 +291,7 @@ async fn before_tells_clients_from_links() {
     for prefix in [None, Some("a/")] {
         let plan = plan_keys(&repository(&store), Target::Before("a/"), None, prefix).await.unwrap();
         let says = |all: &[String], text: &str| matches!(all, [one] if one.contains(text));
-        assert!(plan.target.contains("at LSN 3 (") && plan.notes.is_empty(), "{plan}");
+        assert!(plan.target.contains("at LSN 3 ("), "{plan}");
         assert!(says(&plan.problems, "a link has removed several keys there at LSN 6"), "{plan}");
     }
 }

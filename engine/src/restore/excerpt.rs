@@ -120,4 +120,10 @@ impl Excerpt {
     pub fn scan(&self) -> Scan {
         self.builder.tree.excerpt_view(self.position.ts).scan_prefix(Keyspace::USER, &self.prefix, false)
     }
+
+    /// Like [`Excerpt::scan`], for a range within the prefix. Later records do not change what the scan returns.
+    #[must_use]
+    pub fn scan_range(&self, start: &[u8], end: &[u8]) -> Scan {
+        self.builder.tree.excerpt_view(self.position.ts).scan(Keyspace::USER, start, end, false)
+    }
 }

@@ -7,13 +7,14 @@ use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::change::{ChangeKind, ChangeSearch, KeyChange};
 use super::planner::{LogCoverage, Planner, ResolvedTarget, TimelineHistory};
-use super::removals::{Removal, RemovalSearch};
+use super::removals::{LaterDeletes, Removal, RemovalSearch};
 use super::target::split_target_error;
 use crate::author::Author;
 use crate::catalog::LogSlice;
 use crate::catalog::inference::choices;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
+use crate::plural::counted;
 use crate::repository::documents::BaseSummary;
 use crate::repository::wal_object::WalObject;
 use crate::restore::remote::read_base;
@@ -29,12 +30,13 @@ struct FoundWrite {
     /// The kind of write in the description of the target, such as "delete of".
     what: &'static str,
     warnings: Vec<String>,
-    notes: Vec<String>,
+    /// The deletes after this write. The user may mean those.
+    later: Option<LaterDeletes>,
 }
 
 impl FoundWrite {
     const fn new(lsn: Lsn, ts: CommitTs, what: &'static str) -> Self {
-        Self { lsn, ts, what, warnings: Vec::new(), notes: Vec::new() }
+        Self { lsn, ts, what, warnings: Vec::new(), later: None }
     }
 
     const fn of_key(KeyChange { lsn, ts, kind }: KeyChange) -> Self {
@@ -65,9 +67,7 @@ impl FoundWrite {
                 first.lsn.prev()
             ));
         }
-        if let Some(later) = removals.of_one_key().filter(|later| later.deletes.lsn > found.lsn) {
-            found.notes.push(format!("a later delete of several keys has removed only one there, at {}", name(later)));
-        }
+        found.later = removals.deletes_after(chosen);
         Some(found)
     }
 }
@@ -83,7 +83,7 @@ impl Planner {
         let found = self.last_change(history, key, Lsn::ZERO).await?;
         let chosen = found.as_ref().map(|found| found.lsn);
         let others = if has_choice { self.later_changes(history, key, chosen).await? } else { Vec::new() };
-        let Some(FoundWrite { lsn, ts, what, mut warnings, notes }) = found else {
+        let Some(FoundWrite { lsn, ts, what, mut warnings, later }) = found else {
             return Err(if others.is_empty() {
                 Error::UnknownTarget(format!(
                     "key {key} has not changed in the archive, and no write has deleted a range or several keys under it"
@@ -92,6 +92,9 @@ impl Planner {
                 Error::Ambiguous(format!("{key} has changed only in older histories. Choose {}", choices(&others)))
             });
         };
+        if let Some(later) = later {
+            return Err(several_deletes(key, (lsn, ts), later));
+        }
         if !others.is_empty() {
             warnings.push(format!(
                 "{key} has changed again in a history that a restore has left. This restores --timeline {}; for the other \
@@ -101,7 +104,7 @@ impl Planner {
             ));
         }
         let target = format!("before the {what} {key} at LSN {lsn} ({})", utc(ts));
-        Ok(ResolvedTarget { target, warnings, notes, ..self.find_lsn(history, lsn.prev()).await? })
+        Ok(ResolvedTarget { target, warnings, ..self.find_lsn(history, lsn.prev()).await? })
     }
 
     /// Returns the timelines that have the `chosen` write, and that changed the key again after they parted from `history`.
@@ -239,6 +242,25 @@ impl Planner {
         }
         Ok(())
     }
+}
+
+/// Returns the refusal to choose between a delete of several keys and the deletes after it.
+fn several_deletes(prefix: &str, bulk: (Lsn, CommitTs), later: LaterDeletes) -> Error {
+    let target = |(lsn, ts): (Lsn, CommitTs), what: &str| {
+        format!("--to-lsn {} for the moment before {what} ({})", lsn.prev(), utc(ts))
+    };
+    let mut targets = vec![target(bulk, "that write")];
+    match later.writes {
+        1 => targets.push(target(later.last, "the later one")),
+        _ => targets.extend([target(later.first, "the first of the later ones"), target(later.last, "the last one")]),
+    }
+    Error::SeveralTargets(format!(
+        "LSN {} is the last write that has deleted several keys under {prefix}, but clients have deleted keys there in {} since. \
+         Instead of --before, choose {}",
+        bulk.0,
+        counted(later.writes, "write"),
+        targets.join(", or ")
+    ))
 }
 
 /// Calls `see` for the writes in a slice, newest first.

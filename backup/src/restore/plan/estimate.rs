@@ -57,7 +57,7 @@ impl RestorePlan {
             let latency = latency(&access, repository.env()).await?;
             let limits = TransferLimiter::new(&access);
             let tables = match &self.prefix {
-                Some(prefix) => BaseSelection::of(&access, &self.base, prefix).await?.sizes().collect(),
+                Some(prefix) => BaseSelection::of(&access, &self.base, prefix.as_bytes()).await?.sizes().collect(),
                 None => self.base.tables.clone(),
             };
             let mut download_rate = 1.0;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mainstay_engine::{CommitTs, Lsn, TimelineId};
+use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
 
 use super::planner::{Planner, ResolvedTarget, TimelineHistory};
 use super::{Target, TargetMatch};
@@ -20,12 +20,17 @@ impl Planner {
 
     /// Returns the last record that a usable object has, even if others are missing before it.
     pub(super) async fn last_usable(&mut self, history: &TimelineHistory) -> Result<(Lsn, CommitTs)> {
-        let base = self.last_base(history).await?.at;
-        let end = match self.log_coverage(history, base.lsn, Lsn::MAX).await?.slices.last() {
-            Some(slice) => self.end_of(slice).await?,
-            None => base.into(),
-        };
+        let end = self.last_position(history).await?;
         Ok((end.lsn, end.ts))
+    }
+
+    /// Returns the whole position of that record.
+    pub(super) async fn last_position(&mut self, history: &TimelineHistory) -> Result<Position> {
+        let base = self.last_base(history).await?.at;
+        match self.log_coverage(history, base.lsn, Lsn::MAX).await?.slices.last() {
+            Some(slice) => self.end_of(slice).await,
+            None => Ok(base.into()),
+        }
     }
 
     /// Returns the oldest record that can be restored: the first one of the cluster, or that of the oldest base backup.

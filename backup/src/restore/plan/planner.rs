@@ -47,20 +47,11 @@ pub(super) struct ResolvedTarget {
     /// The target, written for users.
     pub(super) target: String,
     pub(super) warnings: Vec<String>,
-    pub(super) notes: Vec<String>,
 }
 
 impl ResolvedTarget {
     pub(super) const fn exact(timeline: TimelineId, lsn: Lsn, ts: CommitTs) -> Self {
-        Self {
-            timeline,
-            lsn,
-            ts,
-            target_match: TargetMatch::Exact,
-            target: String::new(),
-            warnings: Vec::new(),
-            notes: Vec::new(),
-        }
+        Self { timeline, lsn, ts, target_match: TargetMatch::Exact, target: String::new(), warnings: Vec::new() }
     }
 }
 
@@ -265,7 +256,7 @@ impl Planner {
             time_offset_us: None,
             lost_end: None,
             unchecked_end: None,
-            notes: resolved.notes.clone(),
+            notes: Vec::new(),
             prefix: self.prefix.clone(),
             closed_fence: owner.filter(|owner| owner.is_closed).map(|owner| owner.fence.number),
             settings: owner.and_then(|owner| serde_json::from_str(owner.settings.as_ref()?).ok()),

@@ -28,6 +28,25 @@ pub(super) struct Removal {
     single_keys: u64,
     /// Whether other writes to the prefix came between this removal and the next newer one.
     is_separated: bool,
+    /// The later writes of clients that delete one key under the prefix.
+    single_deletes: Option<LaterDeletes>,
+}
+
+/// Writes of clients that have deleted keys under the prefix, and that `--before` does not choose.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LaterDeletes {
+    pub(super) writes: u64,
+    pub(super) first: (Lsn, CommitTs),
+    pub(super) last: (Lsn, CommitTs),
+}
+
+impl LaterDeletes {
+    /// Adds a write to those that are known, if any are.
+    fn with(known: Option<Self>, lsn: Lsn, ts: CommitTs) -> Option<Self> {
+        let write = (lsn, ts);
+        let known = known.unwrap_or(Self { writes: 0, first: write, last: write });
+        Some(Self { writes: known.writes + 1, first: known.first.min(write), last: known.last.max(write) })
+    }
 }
 
 impl Removal {
@@ -63,6 +82,8 @@ pub(super) struct RemovalSearch {
     /// What removes a key that exists before the writes that were seen.
     removers: KeyMap<Remover>,
     has_other_writes: bool,
+    /// The writes of clients that delete one key. They are not followed, so one counts even if it has found no key.
+    single_deletes: Option<LaterDeletes>,
     /// Older writes cannot change any answer, unless another removal is found first.
     final_before: CommitTs,
     bytes: usize,
@@ -92,6 +113,9 @@ impl RemovalSearch {
         let has_range = ops.iter().any(|op| self.range_of(op).is_some());
         let deletes = (author != Author::Expiry && (has_range || keys().any(|key| key.starts_with(&self.prefix))))
             .then(|| DeleteSummary::new(lsn, ts, keys(), has_range));
+        if author == Author::Client && deletes.as_ref().is_some_and(|deletes| !deletes.is_bulk()) {
+            self.single_deletes = LaterDeletes::with(self.single_deletes, lsn, ts);
+        }
         let deletes = deletes.filter(DeleteSummary::is_bulk);
         let is_other = deletes.is_none() && author != Author::Expiry;
         let index = deletes.and_then(|deletes| self.add(deletes, author));
@@ -121,7 +145,14 @@ impl RemovalSearch {
             return None;
         }
         let is_separated = std::mem::take(&mut self.has_other_writes);
-        self.all.push(Removal { deletes, is_from_link: author == Author::Link, single_keys: 0, is_separated });
+        let is_from_link = author == Author::Link;
+        self.all.push(Removal {
+            deletes,
+            is_from_link,
+            single_keys: 0,
+            is_separated,
+            single_deletes: self.single_deletes,
+        });
         self.final_before = CommitTs(0);
         let has_room = self.followed == index && self.bytes <= BYTES_MAX / 2 && index + 1 < REMOVALS_MAX;
         self.followed += usize::from(has_room);
@@ -227,9 +258,12 @@ impl RemovalSearch {
         self.newest(|removal| removal.counts() && removal.is_from_link)
     }
 
-    /// Returns the last write of a client that deleted several keys, but removed only one under the prefix.
-    pub(super) fn of_one_key(&self) -> Option<&Removal> {
-        self.all.iter().take(self.decided).find(|removal| removal.single_keys == 1 && !removal.is_from_link)
+    /// Returns the writes of clients that have deleted keys under the prefix after a removal.
+    pub(super) fn deletes_after(&self, chosen: &Removal) -> Option<LaterDeletes> {
+        let later = self.all.iter().take_while(|removal| removal.deletes.lsn > chosen.deletes.lsn);
+        // Such a write deletes several keys, but has removed only one under the prefix.
+        let of_one_key = later.filter(|removal| removal.single_keys == 1 && !removal.is_from_link);
+        of_one_key.fold(chosen.single_deletes, |known, one| LaterDeletes::with(known, one.deletes.lsn, one.deletes.ts))
     }
 
     /// Returns as much as was seen of the series that ends with a removal.

@@ -208,8 +208,13 @@ impl Judge<'_> {
             let is_under = |k: &&String| k.starts_with(key);
             moment.removed.iter().any(|k| is_under(&k)) || moment.deleted.iter().filter(is_under).count() > 1
         });
+        // The user may mean a later delete under the prefix.
+        let has_delete = |moment: &Moment| moment.deleted.iter().any(|deleted| deleted.starts_with(key));
+        let is_refused = removal.is_some_and(|removal| moments[removal + 2..].iter().any(has_delete));
         let reach = self.remains.reach(self.lines(), line, end);
-        let Some(before) = last_change(moments).or(removal) else { return ExpectedRestore::default() };
+        let Some(before) = last_change(moments).or(removal.filter(|_| !is_refused)) else {
+            return ExpectedRestore::default();
+        };
         let mut expected = self.at(line, before);
         expected.must_succeed &= reach.is_none_or(|reach| reach <= before);
         // A key of which nothing can be restored counts as a prefix.
@@ -219,7 +224,8 @@ impl Judge<'_> {
         let is_prefix =
             self.prefix == Some(key) && removal.is_some_and(|removal| removal > before && is_no_key(removal));
         if is_no_key(oldest.unwrap_or(end)) || is_prefix {
-            expected.right.extend(removal.map(|index| moments[index].at));
+            expected.right.extend(removal.filter(|_| !is_refused).map(|index| moments[index].at));
+            expected.must_succeed &= !is_refused;
         }
         let has_changed_later = |other: usize| {
             let (others, first) = (self.moments(other), self.lines()[other].first);
