@@ -134,11 +134,16 @@ pub(super) fn no_primary(answers: &[status::EndpointResponse]) -> String {
     }
 }
 
-pub(super) async fn read_options(client: &Client, args: ReadArgs) -> anyhow::Result<ReadOptions> {
+/// Returns the options for a read. `lsn_at` returns the LSN of a time.
+pub(super) async fn read_options(
+    client: &Client,
+    args: ReadArgs,
+    lsn_at: impl AsyncFnOnce(u64) -> anyhow::Result<u64>,
+) -> anyhow::Result<ReadOptions> {
     let any_node = if args.stale { Consistency::Stale } else { Consistency::Primary };
     let consistency = args.max_lag.map_or(any_node, Consistency::MaxLag);
     let at_lsn = match args.at {
-        Some(moment) => find_moment(client, moment).await?.lsn,
+        Some(moment) => find_moment(client, moment, lsn_at).await?.lsn,
         None => 0,
     };
     Ok(ReadOptions { consistency, at_lsn })
@@ -164,8 +169,12 @@ pub(super) struct FoundMoment {
     pub(super) is_doubtful: bool,
 }
 
-/// Returns the position of a moment.
-pub(super) async fn find_moment(client: &Client, moment: Moment) -> anyhow::Result<FoundMoment> {
+/// Returns the position of a moment. `lsn_at` returns the LSN of a time.
+pub(super) async fn find_moment(
+    client: &Client,
+    moment: Moment,
+    lsn_at: impl AsyncFnOnce(u64) -> anyhow::Result<u64>,
+) -> anyhow::Result<FoundMoment> {
     match moment {
         Moment::Lsn(lsn) => {
             if lsn.abs_diff(time::now_us() / 1_000_000) < 30 * 86_400 {
@@ -182,7 +191,7 @@ pub(super) async fn find_moment(client: &Client, moment: Moment) -> anyhow::Resu
             }
             // If the time of the cluster is ahead, a later write may show that the moment has passed there.
             let newest = client.lsn_at(0).await?;
-            match client.lsn_at(us).await? {
+            match lsn_at(us).await? {
                 0 => anyhow::bail!("there was no data yet at {}; choose a later time", time::utc(us)),
                 lsn => Ok(FoundMoment {
                     lsn,

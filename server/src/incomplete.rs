@@ -8,18 +8,13 @@ use clap::CommandFactory;
 use mainstay_node::codes::Exit;
 use mainstay_tasks::spawn_blocking;
 use serde_json::json;
-use signal_hook::consts::SIGHUP;
-use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc;
 
 use crate::Cli;
-use crate::system::heeds;
+use crate::terminate::until_terminated;
 pub(crate) use writer::RecordOutput;
 
 /// Maximum wait for the reader of the output after a failure.
 const MARK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum wait for the reader of the output after SIGTERM or SIGHUP.
-const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a line is the one that [`mark_output`] prints.
 pub(crate) fn is_mark(line: &str) -> bool {
@@ -55,25 +50,9 @@ pub(crate) async fn mark_output_in_time() {
 
 /// Runs an export, and marks its output if it fails or a signal ends it.
 pub(crate) async fn guard(export: impl Future<Output = anyhow::Result<Exit>>) -> anyhow::Result<Exit> {
-    let (sender, mut signaled) = mpsc::channel(1);
-    for kind in [Some(SignalKind::terminate()), heeds(SIGHUP).then(SignalKind::hangup)].into_iter().flatten() {
-        // A shell shows this exit code for a process that the signal has ended.
-        let (mut signals, sender, code) = (signal(kind)?, sender.clone(), 128 + kind.as_raw_value());
-        // The export blocks its thread while the reader takes nothing.
-        mainstay_tasks::spawn(async move {
-            signals.recv().await;
-            let _ = sender.try_send(code);
-            tokio::time::sleep(TERMINATE_TIMEOUT).await;
-            std::process::exit(code)
-        });
-    }
-    let ended = tokio::select! {
-        biased;
-        Some(code) = signaled.recv() => Err(code),
-        ended = export => Ok(ended),
-    };
+    let ended = until_terminated(export).await?;
     if !matches!(ended, Ok(Ok(Exit::Ok | Exit::Warnings))) {
         mark_output_in_time().await;
     }
-    ended.unwrap_or_else(|code| std::process::exit(code))
+    ended.unwrap_or_else(|terminated| terminated.exit())
 }

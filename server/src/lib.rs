@@ -20,11 +20,13 @@ mod observe;
 mod one_cluster;
 mod output;
 mod paths;
+mod private_directory;
 mod progress;
 mod repair;
 mod server;
 mod system;
 mod terminal;
+mod terminate;
 
 use std::ffi::OsString;
 use std::path::PathBuf;

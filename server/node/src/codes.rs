@@ -139,7 +139,7 @@ codes! {
         "watch from a newer LSN, or export the data and watch from the export's LSN";
     /// The requested old versions have been deleted.
     HistoryGone: "HISTORY_GONE", OUT_OF_RANGE, 410, Failed,
-        "read a newer state, or restore the old one with `mainstay restore --to-lsn` or `--to-time`";
+        "read a newer state; if the cluster has a repository, `mainstay export --at` reads an older one there";
     /// The request is invalid.
     BadRequest: "BAD_REQUEST", INVALID_ARGUMENT, 400, Failed, "";
     /// No repository is configured.

@@ -4,6 +4,7 @@ use anyhow::Context;
 use clap::Args;
 use mainstay_backup::Repository;
 use mainstay_node::codes::Exit;
+use mainstay_proto::v1::StatusResponse;
 
 use super::key::{KeyArgs, warn};
 use super::past::PastArgs;
@@ -43,6 +44,12 @@ impl ClusterRepositoryArgs {
     /// Opens the repository for a command that only reports on it.
     pub(crate) async fn open_to_look(&self, global: &GlobalArgs) -> anyhow::Result<Repository> {
         self.find(global, Purpose::Look, |url| Ok(self.key.open(url)?.with_older_keys(warn))).await
+    }
+
+    /// Opens the repository for a command that reads the past of the cluster. Returns `None` if there is none.
+    pub(crate) fn open_to_read(&self, primary: &StatusResponse) -> mainstay_backup::Result<Option<Repository>> {
+        let of_cluster = primary.archive.as_ref().map(|archive| &archive.address).filter(|url| !url.is_empty());
+        self.repository.as_ref().or(of_cluster).map(|url| Ok(self.key.open(url)?.with_older_keys(warn))).transpose()
     }
 
     async fn find(

@@ -15,7 +15,7 @@ use crate::observe::status::{ask, primary};
 use crate::{DEFAULT_ENDPOINT, GlobalArgs, connect, output};
 
 /// Maximum wait for a cluster that a command does not need.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a repository is a cluster's first repository or its copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 
 mod dry_run;
 mod keys;
+mod running;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use crate::GlobalArgs;
 use crate::drill::signals::interruptible;
 use crate::failure::Hint;
 use crate::output::{self, OutputFormat};
+use crate::private_directory::PrivateDirectory;
 use crate::progress::Progress;
 
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
@@ -66,7 +68,7 @@ Examples:
   mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --instant
   mainstay restore --repository s3://bucket/prod --data ./restored --to-latest --repository-at -2h
   mainstay restore --repository s3://bucket/prod --data ./clone --before user/17 --new-cluster
-  mainstay restore --repository s3://bucket/prod --before user/ --prefix user/ | mainstay import - --if-absent
+  mainstay restore --repository s3://bucket/prod --to-time -1h --prefix user/ > users.jsonl
 
 The command prints how to start the restored node. If the old cluster keeps running, use --new-cluster or --prefix.
 
@@ -74,7 +76,9 @@ The directory must be empty or not exist. A node accepts it only after all its d
 interrupted, run the same command again: it continues with the tables and the log that it has verified.
 
 If the target is after the end of the archive and the cluster may be running, the command waits for it: up to
-40 s for a time, 10 s for an LSN, and 3 s for newer changes with --before.")]
+40 s for a time, and 10 s for an LSN. If a node answers, --before fails unless the archive has its writes within 10 s.
+
+To repair keys in a running cluster, use `mainstay undo`.")]
 pub struct RestoreArgs {
     /// The repository.
     #[command(flatten)]
@@ -138,13 +142,17 @@ impl RestoreArgs {
     }
 
     /// Plans the restore as soon as the archive contains the target, or waiting can no longer help.
-    async fn plan_when_archived(&self, repository: &Repository, format: OutputFormat) -> anyhow::Result<RestorePlan> {
+    async fn plan_when_archived(&self, global: &GlobalArgs, repository: &Repository) -> anyhow::Result<RestorePlan> {
+        let format = global.output;
         if self.no_wait || repository.as_of().is_some() {
             return self.plan(repository).await;
         }
         let end = || archive_end(repository, self.timeline);
         if self.before.is_some() {
-            // If the last change is not archived yet, the search would find an older one.
+            if running::wait_for_archive(global, repository, self.timeline).await? {
+                return self.plan(repository).await;
+            }
+            // The cluster may be running, although no node answers this shell.
             let now_us = time::now_us();
             let wait = ArchiveWait::start(WaitTarget::Changes, end().await?, format);
             while wait.pause().await && end().await?.is_some_and(|end_us| end_us < now_us) {}
@@ -283,7 +291,10 @@ pub(crate) async fn run(global: &GlobalArgs, args: RestoreArgs) -> anyhow::Resul
     let prints_keys = args.prefix.is_some();
     let done = match args.data.clone() {
         Some(data) => until_interrupted(global, args, &data).await,
-        None => keys::in_temporary_directory(async |data| until_interrupted(global, args, data).await).await,
+        None => match PrivateDirectory::temporary().context("choose a directory with --data") {
+            Ok(data) => until_interrupted(global, args, data.path()).await,
+            Err(e) => Err(e),
+        },
     };
     if done.is_err() && prints_keys {
         crate::incomplete::mark_output_in_time().await;
@@ -349,7 +360,7 @@ async fn restore(
 ) -> anyhow::Result<Exit> {
     let (started, began_us) = (clock(), time::now_us());
     let planning = async {
-        let planned = args.plan_when_archived(repository, global.output).await;
+        let planned = args.plan_when_archived(global, repository).await;
         if args.to_time.is_some() {
             warn_about_time(repository, &planned, args.timeline).await;
         }
@@ -458,15 +469,19 @@ async fn warn_about_time(repository: &Repository, planned: &anyhow::Result<Resto
         Err(e) if matches!(e.downcast_ref(), Some(mainstay_backup::Error::Store { .. } | WrongClock { .. })) => return,
         Err(_) => ("at the end of the archive", at_end.await),
     };
-    let Some(offset_us) = offset_us else { return };
+    offset_us.into_iter().for_each(|offset_us| output::eprint(wrong_time_warning(place, offset_us)));
+}
+
+/// Returns the warning that the time of the cluster was ahead by `offset_us` at a place in the archive.
+pub(crate) fn wrong_time_warning(place: &str, offset_us: i64) -> String {
     let difference = size::millis(offset_us.unsigned_abs() / 1000);
     let what = match offset_us > 0 {
         true => "ahead of the clock of the repository",
         false => "behind the clock of the repository, unless those writes were archived or copied that late",
     };
-    output::eprint(format!(
+    format!(
         "warning: this may be another moment than you mean: {place}, the time of the cluster was {difference} {what}"
-    ));
+    )
 }
 
 /// Returns the command that starts the restored node with the backups of the old cluster. It inherits none of these settings.
@@ -496,7 +511,7 @@ fn new_cluster() -> ClusterId {
     ClusterId(u128::from(env.rng.next_u64()) << 64 | u128::from(env.rng.next_u64()))
 }
 
-fn show_progress() -> Arc<dyn Fn(RestorePhase, u64, u64) + Send + Sync> {
+pub(crate) fn show_progress() -> Arc<dyn Fn(RestorePhase, u64, u64) + Send + Sync> {
     let shown: Mutex<Option<(RestorePhase, Progress)>> = Mutex::new(None);
     Arc::new(move |phase, done, total| {
         let mut shown = shown.lock();

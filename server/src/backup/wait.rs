@@ -1,7 +1,7 @@
 //! Lets `mainstay restore` wait for a target that a running cluster has not archived yet.
 //!
 //! Only a later record in the archive proves that nothing else was committed before a moment. So the command never guesses
-//! that a cluster was idle, and asks no node: it polls the repository for a bounded time.
+//! that a cluster was idle: it polls the repository for a bounded time.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ use crate::output::{self, OutputFormat};
 /// A running cluster archives a record within this time after the previous one. An idle one writes a record every 30 to 35 s.
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 /// Maximum wait for a record that is already committed.
-const RECORD_WAIT: Duration = Duration::from_secs(10);
+pub(super) const RECORD_WAIT: Duration = Duration::from_secs(10);
 /// Maximum wait for changes that may not exist. By default, a record is archived within a second.
 const CHANGES_WAIT: Duration = Duration::from_secs(3);
 /// Pause between two polls of the repository.
-const PAUSE: Duration = Duration::from_millis(500);
+pub(super) const PAUSE: Duration = Duration::from_millis(500);
 
 /// What the archive must contain.
 #[derive(Clone, Copy, Debug)]

@@ -13,10 +13,10 @@ use serde::Serialize;
 use super::get::ReadArgs;
 use super::import::LostWrite;
 use super::keys::PrefixArgs;
-use super::long_scan::LongScan;
+use super::past::{Past, PastArgs, PastKeys};
 use crate::incomplete::RecordOutput;
 use crate::progress::Progress;
-use crate::{GlobalArgs, connect, output};
+use crate::{GlobalArgs, output};
 
 /// Bytes of keys and values between two checks for a signal. A slow reader can take many seconds for one response of the node.
 const YIELD_BYTES: u64 = 16 << 10;
@@ -29,7 +29,8 @@ Examples:
   mainstay export user/ | zstd > users.jsonl.zst
   mainstay export --at -5m > then.jsonl
 
-All records are from the same moment. `mainstay import FILE` imports them.")]
+All records are from the same moment. `mainstay import FILE` imports them. For a moment beyond the history window,
+the command reads the cluster's repository, so this shell needs its credentials.")]
 pub struct ExportArgs {
     /// The keys.
     #[command(flatten)]
@@ -37,6 +38,9 @@ pub struct ExportArgs {
     /// Read options.
     #[command(flatten)]
     read: ReadArgs,
+    /// The repository.
+    #[command(flatten)]
+    past: PastArgs,
 }
 
 /// One record or delete. Bytes that are not UTF-8 go into the `_base64` fields.
@@ -103,10 +107,10 @@ impl<'a> Line<'a> {
 
 pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result<Exit> {
     let prefix = args.prefix.text()?.as_bytes();
-    let end = prefix_end(prefix);
-    let client = connect::client(global)?;
-    let options = connect::read_options(&client, args.read).await?;
-    let mut entries = LongScan::open(&client, prefix, &end, options).await?;
+    let past = Past::new(global, &args.past, prefix)?;
+    let options = past.read_options(args.read).await?;
+    let mut keys = PastKeys::new(&past, prefix, options.at_lsn);
+    let mut entries = keys.read(options, &(prefix.to_vec(), prefix_end(prefix))).await?;
     let mut out = RecordOutput::open()?;
     let mut progress = Progress::bytes("export", 0);
     let mut records = 0u64;
@@ -125,7 +129,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result
     }
     out.finish()?;
     progress.clear();
-    let at = entries.lsn();
+    let at = entries.lsn().unwrap_or(options.at_lsn);
     output::eprint(format!("exported {}, {}, as of LSN {at}", counted(records, "record"), size::bytes(bytes)));
     Ok(Exit::Ok)
 }

@@ -5,16 +5,18 @@ use std::io::Write;
 use std::time::Duration;
 
 use clap::Args;
+use mainstay_client::Entry;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::escape;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::time::{self, Moment};
 use serde::Serialize;
 
+use super::past::{Past, PastArgs, PastKeys};
 use crate::failure::NotFoundError;
 use crate::notation::{JsonValue, Notation};
 use crate::output::{self, OutputFormat};
-use crate::{GlobalArgs, connect};
+use crate::{GlobalArgs, terminate};
 
 /// Read a key; exits with code 5 if it does not exist
 #[derive(Debug, Args)]
@@ -28,7 +30,9 @@ Examples:
   mainstay get greeting --at $lsn     # the value at that LSN, whatever was written later
   mainstay get greeting --at \"5 minutes ago\"
   mainstay get greeting --stale       # from any node; may be slightly out of date
-  mainstay get greeting --max-lag 5s  # from any node that is at most 5 seconds behind")]
+  mainstay get greeting --max-lag 5s  # from any node that is at most 5 seconds behind
+
+For a moment beyond the history window, the command reads the cluster's repository, so this shell needs its credentials.")]
 pub struct GetArgs {
     /// The key
     key: String,
@@ -41,6 +45,9 @@ pub struct GetArgs {
     /// The notation.
     #[command(flatten)]
     notation: Notation,
+    /// The repository.
+    #[command(flatten)]
+    past: PastArgs,
 }
 
 /// Read options.
@@ -61,19 +68,24 @@ pub(crate) struct ReadArgs {
 struct GetOutput<'a> {
     key: JsonValue<'a>,
     value: JsonValue<'a>,
-    version: u64,
+    /// The archive does not show the version of a value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: GetArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
-    let client = connect::client(global)?;
-    if args.settled {
-        client.settle_next_read();
-    }
     let key = notation.key(&args.key)?;
-    let found = client.get_with(key, connect::read_options(&client, args.read).await?).await?;
+    let past = Past::new(global, &args.past, &key)?;
+    if args.settled {
+        past.client.settle_next_read();
+    }
+    let found = match args.read.at {
+        Some(_) => terminate::cleanly(Box::pin(get_at(&past, key, args.read))).await?,
+        None => past.client.get_with(key, past.read_options(args.read).await?).await?,
+    };
     let Some(entry) = found else {
         return Err(NotFoundError(format!("{:?}", args.key)).into());
     };
@@ -83,7 +95,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: GetArgs) -> anyhow::Result<Ex
             let expires = (entry.expiry_us != 0).then(|| time::utc(entry.expiry_us));
             let key = notation.json(&entry.key);
             let value = notation.json(&entry.value);
-            let found = GetOutput { key, value, version: entry.version, expires };
+            let found = GetOutput { key, value, version: (entry.version != 0).then_some(entry.version), expires };
             json_line(&mut out, &found)?;
         }
         OutputFormat::Table => match notation.encode(&entry.value) {
@@ -97,4 +109,13 @@ pub(crate) async fn run(global: &GlobalArgs, args: GetArgs) -> anyhow::Result<Ex
     }
     out.flush()?;
     Ok(Exit::Ok)
+}
+
+/// Reads a key at a moment of any age.
+async fn get_at(past: &Past<'_>, key: Vec<u8>, args: ReadArgs) -> anyhow::Result<Option<Entry>> {
+    let options = past.read_options(args).await?;
+    let mut keys = PastKeys::new(past, &key, options.at_lsn);
+    let end = [&key[..], &[0]].concat();
+    let found = keys.read(options, &(key, end)).await?.next().await?;
+    Ok(found.map(|(entry, _)| entry))
 }

@@ -75,7 +75,8 @@ pub(crate) async fn run(global: &GlobalArgs, args: ScanArgs) -> anyhow::Result<E
         prefix => KeySelection::Prefix(prefix).range(notation)?,
     };
     let client = connect::client(global)?;
-    let mut scan = Scan::range(start, end).read(connect::read_options(&client, args.read).await?);
+    let options = connect::read_options(&client, args.read, async |time_us| Ok(client.lsn_at(time_us).await?)).await?;
+    let mut scan = Scan::range(start, end).read(options);
     if let Some(limit) = args.limit {
         scan = scan.limit(limit);
     }

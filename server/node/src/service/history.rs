@@ -18,7 +18,7 @@ const LIMIT_MAX: usize = 10_000;
 /// Maximum total length of the keys in a response. It must fit into a message.
 const KEY_BYTES_MAX: usize = 8 << 20;
 /// Maximum length of the part of a value that a change shows.
-const VALUE_BYTES_MAX: usize = 256;
+pub const HISTORY_VALUE_BYTES: usize = 256;
 
 /// The changes of some keys, from new to old.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,7 +114,7 @@ fn read(view: &View, start: &[u8], end: &[u8], query: HistoryQuery, trace: &Requ
             group.more_keys += 1;
         } else {
             let value_bytes = value.map_or(0, <[u8]>::len);
-            let value = value.map(|v| v.get(..VALUE_BYTES_MAX).unwrap_or(v).to_vec());
+            let value = value.map(|v| v.get(..HISTORY_VALUE_BYTES).unwrap_or(v).to_vec());
             let (key, lsn) = (change.key, change.lsn);
             newest.insert(place, KeyChange { key, lsn, ts: None, value, value_bytes, more_keys: 0, last_key: vec![] });
         }

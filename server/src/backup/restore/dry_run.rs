@@ -1,18 +1,16 @@
 //! `mainstay restore --dry-run`: prints the plan and its predicted time.
 
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::Context;
 use mainstay_backup::restore::plan::DownloadEstimate;
 use mainstay_backup::restore::speed;
 use mainstay_backup::{Repository, RestorePlan};
-use mainstay_engine::Env;
 use mainstay_status::format::size;
 use serde::Serialize;
 
 use super::RestoreArgs;
 use crate::output::{self, OutputFormat};
+use crate::private_directory::PrivateDirectory;
 
 #[derive(Serialize)]
 struct Report<'a> {
@@ -22,37 +20,16 @@ struct Report<'a> {
     estimated_seconds: Option<f64>,
 }
 
-/// A directory on the disk of the restore. It is removed on drop, so also after an interruption.
-struct Scratch(PathBuf);
-
-impl Scratch {
-    fn near(data: &Path) -> anyhow::Result<Self> {
-        let parent = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
-        let dir = parent.join(format!("{}{:016x}", speed::TRIAL_PREFIX, Env::real().rng.next_u64()));
-        let created = std::fs::DirBuilder::new().mode(0o700).create(&dir);
-        created.with_context(|| format!("cannot write to {}", parent.display()))?;
-        Ok(Self(dir))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        // After an interruption, a thread may still add a file.
-        let remove = || Env::real().fs.remove_dir_all(&self.0);
-        if let Err(e) = remove().or_else(|_| remove()) {
-            output::eprint(format!("warning: cannot remove {}: {e}", self.0.display()));
-        }
-    }
-}
-
 async fn predict(
     repository: &Repository,
     plan: &RestorePlan,
     reading: DownloadEstimate,
     data: &Path,
 ) -> anyhow::Result<(f64, f64)> {
-    let scratch = Scratch::near(data)?;
-    Ok(speed::predict(repository, plan, reading, &scratch.0).await?)
+    // The sample is written to the disk of the restore.
+    let parent = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+    let scratch = PrivateDirectory::create(parent, speed::TRIAL_PREFIX)?;
+    Ok(speed::predict(repository, plan, reading, scratch.path()).await?)
 }
 
 /// Prints the plan and its estimate. Returns the plan, which changes if an object is unusable.

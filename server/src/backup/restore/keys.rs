@@ -2,15 +2,11 @@
 //!
 //! A pipe has the exit code of its last command. So a restore that fails must make the import fail, too.
 
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-use anyhow::Context;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, RestoredKeys, restore_keys};
 use mainstay_client::Metadata;
-use mainstay_engine::Env;
 use mainstay_engine::value::Value;
-use mainstay_node::codes::Exit;
 use mainstay_node::service::metadata::PortableMetadata;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
@@ -20,21 +16,6 @@ use tokio_util::sync::CancellationToken;
 use crate::data::export::Line;
 use crate::incomplete::RecordOutput;
 use crate::output;
-
-/// Runs a restore in a new directory that only this user can read, and removes that whatever the result is.
-pub(super) async fn in_temporary_directory(
-    restore: impl AsyncFnOnce(&Path) -> anyhow::Result<Exit>,
-) -> anyhow::Result<Exit> {
-    let env = Env::real();
-    let dir = std::env::temp_dir().join(format!("mainstay-restore-{:016x}", env.rng.next_u64()));
-    let created = std::fs::DirBuilder::new().mode(0o700).create(&dir);
-    created.with_context(|| format!("cannot create {}; choose a directory with --data", dir.display()))?;
-    let done = restore(&dir).await;
-    if let Err(e) = env.fs.remove_dir_all(&dir) {
-        output::eprint(format!("warning: cannot remove {}: {e}", dir.display()));
-    }
-    done
-}
 
 /// Restores the keys of a plan with a prefix, prints them, and removes the restored data. Returns the plan that succeeded.
 pub(super) async fn restore_and_print(

@@ -1,4 +1,9 @@
 //! `mainstay history`: print the changes of a key or of several keys.
+//!
+//! The cluster's history of keys has the newest changes. Older ones, those before `--until`, and the summary come from the log.
+
+mod listing;
+mod summary;
 
 use std::io::Write;
 use std::time::{Duration, UNIX_EPOCH};
@@ -7,13 +12,17 @@ use clap::Args;
 use mainstay_client::{History, KeyChange};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
-use mainstay_status::format::time;
+use mainstay_status::format::time::{self, Moment};
 use serde::Serialize;
 
 use super::keys::{KeySelection, KeysArgs};
+use super::past::{self, Past, PastArgs, Start};
+use super::ranges::KeyRange;
 use crate::notation::{JsonValue, Notation};
 use crate::output::{self, OutputFormat};
-use crate::{GlobalArgs, connect};
+use crate::{GlobalArgs, connect, terminate};
+use listing::{Listing, Query};
+use summary::Summary;
 
 /// Show when and how keys were changed
 #[derive(Debug, Args)]
@@ -22,10 +31,12 @@ Examples:
   lsn=$(mainstay put config/limits 10 | cut -d' ' -f2)
   mainstay history config/limits
   mainstay history --prefix config/ --since \"5 minutes ago\"
+  mainstay history --prefix config/ --since 3d --summary  # when did a mistake begin and end?
   mainstay get config/limits --at $lsn  # a whole old value, by the LSN of its change
 
 With --prefix, the deletes of one write are one line, with their number; -o json lists each key.
-The cluster keeps old values for a while, 10 minutes by default (storage.history_window_s).")]
+The cluster keeps old values for a while, 10 minutes by default (storage.history_window_s). For an earlier --since,
+the command reads the cluster's repository, so this shell needs its credentials.")]
 pub struct HistoryArgs {
     /// The keys.
     #[command(flatten)]
@@ -33,12 +44,22 @@ pub struct HistoryArgs {
     /// Show only changes since this time
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time::parse_since)]
     since: Option<u64>,
+    /// Show only changes up to this LSN or time
+    #[arg(long, value_name = "LSN|TIME", allow_hyphen_values = true, value_parser = time::parse_position)]
+    #[arg(requires = "since")]
+    until: Option<Moment>,
+    /// Count the puts and deletes over time, and name the largest writes
+    #[arg(long, conflicts_with = "limit")]
+    summary: bool,
     /// Maximum number of changes; the newest ones are shown
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
     /// The notation.
     #[command(flatten)]
     notation: Notation,
+    /// The repository.
+    #[command(flatten)]
+    past: PastArgs,
 }
 
 #[derive(Serialize)]
@@ -57,38 +78,111 @@ struct Line<'a> {
 
 pub(crate) async fn run(global: &GlobalArgs, args: HistoryArgs) -> anyhow::Result<Exit> {
     let keys = args.keys.keys()?;
-    let (start, end) = keys.range(args.notation)?;
-    let since = args.since.unwrap_or(0);
-    let client = connect::client(global)?;
+    let range = keys.range(args.notation)?;
+    let past = Past::new(global, &args.past, &range.0)?;
     let groups_deletes = global.output == OutputFormat::Table && matches!(keys, KeySelection::Prefix(_));
-    let mut changes = History::range(start, end).limit(args.limit);
-    // Any start leaves out the changes that are so old that their time is forgotten.
-    if since > 0 {
-        changes = changes.since(UNIX_EPOCH + Duration::from_micros(since));
+    let request = Request { args: &args, format: global.output, past: &past, range: &range, groups_deletes };
+    let print = async { if args.summary { request.print_summary().await } else { request.print_changes().await } };
+    if terminate::cleanly(Box::pin(print)).await.map_err(past::advise)? {
+        return Ok(Exit::Ok);
     }
-    if groups_deletes {
-        changes = changes.group_deletes();
+    connect::warn_if_future(request.since_us());
+    output::eprint("no changes found");
+    keys.advice().into_iter().for_each(output::eprint);
+    Ok(Exit::NotFound)
+}
+
+struct Request<'a> {
+    args: &'a HistoryArgs,
+    format: OutputFormat,
+    past: &'a Past<'a>,
+    range: &'a KeyRange,
+    groups_deletes: bool,
+}
+
+impl Request<'_> {
+    fn since_us(&self) -> u64 {
+        self.args.since.unwrap_or(0)
     }
-    let found = client.history_with(changes).await?;
-    let mut out = output::stdout();
-    // The newest change comes last, as in `mainstay watch`.
-    for change in found.changes.iter().rev() {
-        line(&mut out, global.output, args.notation, change)?;
+
+    async fn last_lsn(&self) -> anyhow::Result<u64> {
+        let now = self.past.client.lsn_at(0).await?;
+        match self.args.until {
+            Some(until) => Ok(self.past.find_moment(until).await?.lsn.min(now)),
+            None => Ok(now),
+        }
     }
-    out.flush()?;
-    if found.more {
-        output::eprint(format!("older changes were left out; --limit shows more than {}", args.limit));
-    } else if found.complete_since_us > since {
-        let from = time::utc(found.complete_since_us);
-        output::eprint(format!("changes before {from} may be missing: the cluster no longer keeps them"));
+
+    /// Returns whether there was any change.
+    async fn print_summary(&self) -> anyhow::Result<bool> {
+        let start = self.past.start_of(self.since_us()).await?;
+        let summary = Summary::of(self.past, self.range, start.after_lsn + 1, self.last_lsn().await?).await?;
+        if !summary.is_empty() || self.format == OutputFormat::Json {
+            output::print(self.format, &summary, || summary.text())?;
+        }
+        self.past.note_cut(start.cut_at_us);
+        Ok(!summary.is_empty())
     }
-    if found.changes.is_empty() {
-        connect::warn_if_future(since);
-        output::eprint("no changes found");
-        keys.advice().into_iter().for_each(output::eprint);
-        return Ok(Exit::NotFound);
+
+    /// Returns whether there was any change.
+    async fn print_changes(&self) -> anyhow::Result<bool> {
+        let (listing, cut_at_us) = match self.args.until {
+            Some(_) => self.changes_in_log(self.last_lsn().await?, self.args.limit as usize).await?,
+            None => self.newest_changes().await?,
+        };
+        let mut out = output::stdout();
+        // The newest change comes last, as in `mainstay watch`.
+        for change in &listing.changes {
+            line(&mut out, self.format, self.args.notation, change)?;
+        }
+        out.flush()?;
+        match listing.changes.front().filter(|_| listing.more) {
+            Some(oldest) => output::eprint(format!(
+                "older changes were left out; --limit shows more than {}, and --since TIME --until {} those up to here",
+                self.args.limit, oldest.lsn
+            )),
+            None => self.past.note_cut(cut_at_us),
+        }
+        Ok(!listing.changes.is_empty())
     }
-    Ok(Exit::Ok)
+
+    /// Returns the changes up to an LSN, and the time before which changes may be missing.
+    async fn changes_in_log(&self, last_lsn: u64, limit: usize) -> anyhow::Result<(Listing, Option<u64>)> {
+        let Start { after_lsn, cut_at_us } = self.past.start_of(self.since_us()).await?;
+        let query =
+            Query { range: self.range, first_lsn: after_lsn + 1, last_lsn, limit, groups_deletes: self.groups_deletes };
+        Ok((listing::list(self.past, &query).await?, cut_at_us))
+    }
+
+    /// Like [`Request::changes_in_log`], up to now. It reads the log only for the time before the cluster's history of keys.
+    async fn newest_changes(&self) -> anyhow::Result<(Listing, Option<u64>)> {
+        let since_us = self.since_us();
+        let (start, end) = self.range.clone();
+        let mut wanted = History::range(start, end).limit(self.args.limit);
+        // Any start leaves out the changes that are so old that their time is forgotten.
+        if since_us > 0 {
+            wanted = wanted.since(UNIX_EPOCH + Duration::from_micros(since_us));
+        }
+        if self.groups_deletes {
+            wanted = wanted.group_deletes();
+        }
+        let found = self.past.client.history_with(wanted).await?;
+        let floor_us = found.complete_since_us;
+        let mut newest = Listing { changes: found.changes.into_iter().rev().collect(), more: found.more };
+        let is_full = newest.more && newest.changes.front().is_some_and(|oldest| oldest.commit_ts_us > floor_us);
+        if floor_us < since_us || floor_us == 0 || is_full {
+            return Ok((newest, None));
+        }
+        if since_us == 0 || !self.past.has_archive().await? {
+            return Ok((newest, Some(floor_us)));
+        }
+        // Of the changes up to that time, the cluster has only some.
+        newest.changes.retain(|change| change.commit_ts_us > floor_us);
+        let limit = self.args.limit as usize - newest.changes.len();
+        let (mut all, cut_at_us) = self.changes_in_log(self.past.lsn_at(floor_us).await?, limit).await?;
+        all.changes.append(&mut newest.changes);
+        Ok((all, cut_at_us))
+    }
 }
 
 fn line(out: &mut impl Write, format: OutputFormat, notation: Notation, c: &KeyChange) -> anyhow::Result<()> {

@@ -1,41 +1,56 @@
-//! `mainstay undo`: revert one write, or write the values of an earlier moment again.
+//! `mainstay undo`: reverts a mistake of any age on the running cluster, and keeps the writes after it.
 //!
-//! Both passes read the same two moments, so the second one writes exactly what the first one has shown. Every write has a
-//! condition, so a key that was changed meanwhile is reported and not overwritten.
+//! 1. `mistake` finds the moments before and after the wrong writes.
+//! 2. `differences` compares them. [`super::past`] reads each moment from the cluster, or else from the archive.
+//! 3. `later` finds the keys that were written since.
+//! 4. `decide` says what happens to each key, and `preview` shows that.
+//! 5. `revert` writes the keys that the preview has counted. Every write has a condition, so clients can go on writing.
 
-mod covered;
+mod command;
+mod decide;
 mod differences;
+mod later;
+mod links;
+mod mistake;
+mod preview;
+mod report;
 mod revert;
 mod series;
-mod written;
+mod spill;
 
 use std::io::Write as _;
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
-use mainstay_client::Client;
 use mainstay_node::codes::Exit;
-use mainstay_status::format::json::json_line;
 use mainstay_status::format::plural::{counted, counted_as};
-use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time::{self, Moment};
-use serde::Serialize;
+use tokio::time::Instant;
 
+use super::bulk::BulkWriter;
 use super::clock::ClusterClock;
 use super::keys::{KeySelection, KeysArgs};
-use crate::failure::Hint;
-use crate::notation::{JsonValue, Notation};
+use super::past::{self, Past, PastArgs, PastKeys};
+use super::put::AckLevel;
+use super::ranges::KeyRange;
+use crate::failure::{Hint, usage};
+use crate::notation::Notation;
 use crate::output::{self, OutputFormat};
-use crate::{GlobalArgs, connect};
-use covered::CoveredKeys;
-use differences::{Difference, DifferenceScan, IntervalKind, MomentPair};
-use revert::{RevertPlan, UndoReport};
-use written::{WriteDetails, WriteRange};
+use crate::{GlobalArgs, terminate};
+pub(super) use command::series_command;
+use decide::{Damage, Decision, Difference, Rules, decide};
+use differences::Differences;
+use later::LaterWrites;
+use mistake::{Mistake, WriteRange};
+use preview::Sample;
+use report::{Source, UndoReport};
+use revert::Reverter;
 
-/// Number of changes to show before asking for a confirmation.
-const SHOWN: u64 = 20;
+/// How far a link may be behind when the writes begin.
+const LINK_LAG_MAX: Duration = Duration::from_secs(2);
 
-/// Revert one write, or revert keys to the values that they had at an earlier moment
+/// Revert one write, or the writes of a period, and keep the later ones
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("what").required(true).args(["write", "to"]))]
 #[command(after_help = "\
@@ -44,11 +59,12 @@ Examples:
   lsn=$(mainstay delete --prefix user/ --yes | cut -d' ' -f2)
   mainstay undo --write $lsn --yes                             # Ada is back, and later writes stay
   mainstay undo --prefix user/ --to \"5 minutes ago\" --dry-run  # show what reverting all later writes would change
+  mainstay undo --prefix user/ --to $((lsn - 1)) --until $lsn --only changed,created --dry-run
 
 Exit code 3 if a key was left as it is, because a later write has put or deleted it; if the write is only a part of
-a series of deletes; or if the moment is in the future.
-Old values are available for a while, 10 minutes by default (storage.history_window_s).
-`mainstay history` shows the changes and their LSNs.")]
+a series of deletes; or if a moment is in the future.
+Beyond the history window (storage.history_window_s, 10 minutes by default), the command reads the cluster's
+repository, so this shell needs its credentials. `mainstay history` shows the changes and their LSNs.")]
 pub struct UndoArgs {
     /// The keys.
     #[command(flatten)]
@@ -60,10 +76,17 @@ pub struct UndoArgs {
     /// FIRST..LAST reverts a delete that was sent in several writes
     #[arg(long, value_name = "LSN")]
     write: Option<WriteRange>,
-    /// Revert all writes of these keys after this moment: an LSN or a time
+    /// Revert the writes of these keys after this moment, which is the last good one: an LSN or a time
     #[arg(long, value_name = "LSN|TIME", allow_hyphen_values = true, value_parser = time::parse_position)]
     to: Option<Moment>,
-    /// Only show what would change
+    /// The last write of the mistake; keys that were put or deleted after it stay as they are [default: now]
+    #[arg(long, value_name = "LSN|TIME", allow_hyphen_values = true, value_parser = time::parse_position)]
+    #[arg(conflicts_with = "write")]
+    until: Option<Moment>,
+    /// Repair only the keys to which the mistake has done this, such as changed,created
+    #[arg(long, value_name = "KINDS", value_delimiter = ',')]
+    only: Vec<Damage>,
+    /// Only show what would change; with -o json, list all keys
     #[arg(long)]
     dry_run: bool,
     /// Do not ask for confirmation
@@ -72,228 +95,259 @@ pub struct UndoArgs {
     /// The notation.
     #[command(flatten)]
     notation: Notation,
+    /// The repository.
+    #[command(flatten)]
+    past: PastArgs,
 }
 
-impl UndoArgs {
-    fn keys(&self) -> anyhow::Result<KeySelection<'_>> {
-        self.keys.keys_to_change(self.all || self.write.is_some() && !self.keys.is_given())
-    }
-
-    /// Adds advice to the error of a moment that can no longer be read.
-    fn explain(&self, e: anyhow::Error) -> anyhow::Error {
-        let code = e.downcast_ref::<mainstay_client::Error>().map(mainstay_client::Error::code);
-        if !matches!(code, Some("HISTORY_GONE" | "LOG_GONE")) {
-            return e;
-        }
-        let target = match (self.to, self.write) {
-            (Some(Moment::Time(us)), _) => format!("--to-time {}", time::utc(us)),
-            (Some(Moment::Lsn(lsn)), _) => format!("--to-lsn {lsn}"),
-            (None, writes) => format!("--to-lsn {}", writes.map_or(0, |writes| writes.first - 1)),
-        };
-        let prefix = match self.keys() {
-            Ok(KeySelection::One(text) | KeySelection::Prefix(text)) if self.notation.is_text() && !text.is_empty() => {
-                shell_word(text)
-            }
-            _ => "PREFIX".to_owned(),
-        };
-        let next = format!(
-            "`mainstay restore {target} --prefix {prefix} | mainstay import -` takes them from the repository, but also replaces \
-             later values of all keys with that prefix, and deletes none; if keys were only deleted, \
-             `mainstay restore --before {prefix} --prefix {prefix} | mainstay import - --if-absent` keeps those"
-        );
-        Hint { what: format!("the cluster no longer has the old values: {e}"), next, exit: Exit::Failed }.into()
-    }
+/// One run of the command.
+struct Undo<'a> {
+    global: &'a GlobalArgs,
+    args: &'a UndoArgs,
+    keys: KeySelection<'a>,
+    range: KeyRange,
+    past: &'a Past<'a>,
+    clock: &'a ClusterClock,
+    rules: Rules<'a>,
+    started: Instant,
 }
 
-#[derive(Serialize)]
-struct Line<'a> {
-    change: &'a str,
-    key: JsonValue<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<JsonValue<'a>>,
-}
-
-fn show(out: &mut impl std::io::Write, format: OutputFormat, notation: Notation, d: &Difference) -> anyhow::Result<()> {
-    let (change, value) = match &d.old {
-        _ if d.has_changed_later => ("keep", None),
-        Some((e, _)) => ("put", Some(&e.value[..])),
-        None => ("delete", None),
-    };
-    match (format, value) {
-        (OutputFormat::Json, _) => {
-            json_line(out, &Line { change, key: notation.json(&d.key), value: value.map(|v| notation.json(v)) })?;
-        }
-        (OutputFormat::Table, Some(value)) => {
-            writeln!(out, "{change}\t{}\t{}", notation.column(&d.key), notation.column(value))?;
-        }
-        (OutputFormat::Table, None) => writeln!(out, "{change}\t{}", notation.column(&d.key))?,
-    }
-    Ok(())
+/// What the preview has found.
+struct Plan {
+    report: UndoReport,
+    sample: Sample,
+    /// The keys to write or to name. A dry run keeps none.
+    differences: Differences,
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<Exit> {
-    let client = connect::client(global)?;
-    Box::pin(undo(global, &args, &client)).await.map_err(|e| args.explain(e))
-}
-
-async fn undo(global: &GlobalArgs, args: &UndoArgs, client: &Client) -> anyhow::Result<Exit> {
-    let keys = args.keys()?;
+    let keys = args.keys.keys_to_change(args.all || args.write.is_some() && !args.keys.is_given())?;
     let range = keys.range(args.notation)?;
     if matches!(keys, KeySelection::One("")) {
         output::eprint(
             "warning: KEY is empty, so this reverts no other key; if KEY comes from a variable, check that it is set",
         );
     }
-    let prefix = range.0.clone();
-    let written = match (args.write, args.to) {
-        (Some(writes), _) => writes.read(client, range.clone(), &prefix).await?,
-        (None, to) => {
-            let moment = connect::find_moment(client, to.context("--write or --to is required")?).await?;
-            let old = moment.lsn;
-            if moment.is_doubtful && !args.dry_run {
+    let past = &Past::new(global, &args.past, &range.0)?;
+    let clock = &ClusterClock::new(past.client.clone());
+    let only = if args.only.is_empty() { &Damage::ALL[..] } else { &args.only };
+    let rules = Rules { only, is_open_ended: args.write.is_none() && args.until.is_none() };
+    let undo = Undo { global, args: &args, keys, range, past, clock, rules, started: Instant::now() };
+    terminate::cleanly(Box::pin(undo.run())).await.map_err(past::advise)
+}
+
+impl<'a> Undo<'a> {
+    fn prefix(&self) -> &[u8] {
+        &self.range.0
+    }
+
+    async fn run(&self) -> anyhow::Result<Exit> {
+        let mistake = match self.args.write {
+            Some(writes) => writes.read(self.past, self.range.clone(), self.prefix()).await?,
+            None => match self.find_period().await? {
+                Ok(mistake) => mistake,
+                Err(report) => return self.print_unchanged(&report).map(|()| Exit::Warnings),
+            },
+        };
+        let mut warnings = Vec::new();
+        match links::catch_up(&self.past.client, self.started, self.global.timeout).await? {
+            Err(refusal) if self.args.dry_run => warnings.push(refusal.what),
+            checked => checked?,
+        }
+        let mut later = LaterWrites::after(self.past, &mistake, self.prefix());
+        let plan = self.plan(&mistake, &mut later).await?;
+        warnings.extend(self.series_warning(&mistake, &later).await?);
+        if later.lacks_log && plan.report.put > 0 {
+            let unknown = "whether it ends a series of deletes, and whether clients have deleted its keys again";
+            warnings.push(format!(
+                "the log no longer has this mistake, and there is no repository, so it is unknown {unknown}"
+            ));
+        }
+        warnings.iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
+        let exit = self.carry_out(plan, later).await?;
+        Ok(if exit == Exit::Ok && !warnings.is_empty() { Exit::Warnings } else { exit })
+    }
+
+    /// Finds the writes between `--to` and `--until`. Returns an empty report if a moment is in the future.
+    async fn find_period(&self) -> anyhow::Result<Result<Mistake, UndoReport>> {
+        let now = self.past.client.lsn_at(0).await?;
+        let mut is_future = false;
+        let mut find = async |flag: &str, moment: Moment| -> anyhow::Result<u64> {
+            let found = self.past.find_moment(moment).await?;
+            let lsn = found.lsn;
+            if found.is_doubtful && !self.args.dry_run {
                 let what =
-                    format!("the time of the cluster is wrong, so LSN {old} may be another moment than you mean");
-                let next = format!("check it with `mainstay history`, and then pass the LSN, as in --to {old}");
+                    format!("the time of the cluster is wrong, so LSN {lsn} may be another moment than you mean");
+                let next = format!("check it with `mainstay history`, and then pass the LSN, as in {flag} {lsn}");
                 return Err(Hint { what, next, exit: Exit::Failed }.into());
             }
-            if moment.is_future {
-                return nothing_done(global, args, &UndoReport::at(old)).map(|()| Exit::Warnings);
+            if matches!(moment, Moment::Lsn(_)) && lsn > now {
+                return Err(usage(format!("{flag} {lsn} is after the last write of the cluster, which has LSN {now}")));
             }
-            let all = MomentPair {
-                ranges: vec![range.clone()],
-                old,
-                new: client.lsn_at(0).await?,
-                kind: IntervalKind::Everything,
-            };
-            WriteDetails { steps: vec![all], ..WriteDetails::default() }
+            is_future |= found.is_future;
+            Ok(lsn)
+        };
+        let to_lsn = find("--to", self.args.to.context("--write or --to is required")?).await?;
+        let until_lsn = match self.args.until {
+            Some(until) => find("--until", until).await?,
+            None => now.max(to_lsn),
+        };
+        if is_future {
+            return Ok(Err(UndoReport { to_lsn, until_lsn, ..UndoReport::default() }));
         }
-    };
-    let kind = written.steps.first().map(|step| step.kind);
-    let covered = matches!(kind, Some(IntervalKind::Write(_))).then(|| CoveredKeys::after(&written, &prefix));
-    let clock = ClusterClock::new(client.clone());
-    let mut revert = RevertPlan { client, clock: &clock, steps: &written.steps, covered, notation: args.notation };
-    let planned = preview(global, args, &mut revert).await?;
-    let mut warnings = Vec::new();
-    let series = match revert.covered.as_ref().and_then(|covered| covered.last_part) {
-        // Only its end shows where a series begins.
-        Some(last) => WriteRange { first: last, last }.read(client, range, &prefix).await?.series_began.zip(Some(last)),
-        None => written.series_began.zip(args.write.map(|writes| writes.last)),
-    };
-    if let Some((first, last)) = series {
-        warnings.push(format!(
-            "this is only a part of a series of deletes, from LSN {first} to LSN {last}; {} reverts all of them",
-            series_command(first, last, Some(keys), args.notation)
-        ));
-    }
-    if kind == Some(IntervalKind::WriteWithoutLog) && planned.put > 0 {
-        let unknown = "whether it ends a series of deletes, and whether clients have deleted its keys again";
-        warnings.push(format!("the log no longer has this write, so it is unknown {unknown}"));
-    }
-    warnings.iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
-    let exit = carry_out(global, args, &mut revert, &planned).await?;
-    Ok(if exit == Exit::Ok && !warnings.is_empty() { Exit::Warnings } else { exit })
-}
-
-/// Returns the command that reverts a series of deletes, in backticks.
-pub(super) fn series_command(first: u64, last: u64, keys: Option<KeySelection<'_>>, notation: Notation) -> String {
-    match keys.filter(|_| notation.is_text()) {
-        Some(KeySelection::Prefix(prefix)) if !prefix.is_empty() => {
-            format!("`mainstay undo --write {first}..{last} --prefix={}`", shell_word(prefix))
+        if until_lsn < to_lsn {
+            return Err(usage(format!(
+                "--until (LSN {until_lsn}) is before --to (LSN {to_lsn}); --to is the last good moment, and --until the last write of \
+                 the mistake"
+            )));
         }
-        _ => format!("`mainstay undo --write {first}..{last}`"),
+        Ok(Ok(Mistake::between(self.range.clone(), to_lsn, until_lsn)))
     }
-}
 
-/// Counts what would change, and shows all of it or its start.
-async fn preview(global: &GlobalArgs, args: &UndoArgs, revert: &mut RevertPlan<'_>) -> anyhow::Result<UndoReport> {
-    let mut planned = revert.new_report();
-    let mut out = output::stdout();
-    let mut differences = DifferenceScan::new(revert.client, revert.clock, revert.steps);
-    revert.catch_up().await?;
-    while let Some(mut difference) = differences.next().await? {
-        revert.mark(&mut difference);
-        planned.count(&difference);
-        if difference.has_ended() && !difference.has_changed_later {
-            args.dry_run.then(|| revert.name_expired(&difference));
-        } else if args.dry_run {
-            show(&mut out, global.output, args.notation, &difference)?;
-        } else if !args.yes && planned.put + planned.deleted + planned.changed_meanwhile <= SHOWN {
-            show(&mut std::io::stderr(), OutputFormat::Table, args.notation, &difference)?;
-        }
-    }
-    out.flush()?;
-    Ok(planned)
-}
-
-async fn carry_out(
-    global: &GlobalArgs,
-    args: &UndoArgs,
-    revert: &mut RevertPlan<'_>,
-    planned: &UndoReport,
-) -> anyhow::Result<Exit> {
-    let UndoReport { to_lsn: then, put, deleted, changed_meanwhile: kept, expired, .. } = *planned;
-    if put + deleted + kept + expired == 0 {
-        match args.write {
-            Some(WriteRange { last, .. }) => {
-                output::eprint(format!("nothing to undo: LSN {last} has no effect on the data"))
+    /// Decides for each key, and counts the decisions. A dry run with JSON output prints them.
+    async fn plan(&self, mistake: &Mistake, later: &mut LaterWrites<'_>) -> anyhow::Result<Plan> {
+        let mut keys = PastKeys::new(self.past, mistake.prefix(self.prefix()), mistake.until_lsn());
+        let mut found = Differences::find(&mut keys, self.clock, &mistake.pairs).await?;
+        let source = if keys.is_restored() { Source::Archive } else { Source::History };
+        // This removes the restored keys from the disk.
+        drop(keys);
+        later.catch_up(&mut [], None).await?;
+        let report =
+            UndoReport { to_lsn: mistake.to_lsn(), until_lsn: mistake.until_lsn(), source, ..Default::default() };
+        let mut plan = Plan { report, sample: Sample::default(), differences: Differences::default() };
+        let UndoArgs { dry_run, notation, .. } = *self.args;
+        let mut out = output::stdout();
+        while let Some(mut batch) = found.next_batch()? {
+            later.mark(&mut batch).await?;
+            let now_us = self.clock.now_us_if(batch.iter().any(Difference::has_expiry)).await?;
+            for difference in &batch {
+                let decision = decide(difference, self.rules, now_us);
+                plan.report.count_damage(difference);
+                plan.report.count(decision);
+                plan.sample.add(notation, difference, decision);
+                match decision {
+                    Decision::LeftOut | Decision::Done => {}
+                    _ if !dry_run => plan.differences.push(difference)?,
+                    Decision::Expired => revert::name_expired(notation, difference),
+                    _ if self.global.output == OutputFormat::Json => {
+                        preview::print_line(&mut out, notation, difference, decision)?;
+                    }
+                    _ => {}
+                }
             }
-            None => explain_no_change(args.keys()?, then),
+            // Nothing else in this loop waits, so a signal would have no chance.
+            tokio::task::yield_now().await;
         }
-        return nothing_done(global, args, planned).map(|()| Exit::Ok);
+        out.flush()?;
+        Ok(plan)
     }
-    let keeping = if kept > 0 { format!(", and keep {kept} that have changed since") } else { String::new() };
-    if args.dry_run {
-        let all = put + deleted + kept;
-        output::eprint(format!(
-            "the values at LSN {then} differ in {}: {put} to put, {deleted} to delete{keeping}",
-            counted(all, "key")
-        ));
-        return Ok(Exit::Ok);
-    }
-    let question = format!("Put {} and delete {deleted}, as they were at LSN {then}{keeping}?", counted(put, "key"));
-    if put + deleted > 0 && !output::confirm(&question, args.yes)? {
-        output::eprint("nothing was changed");
-        return Ok(Exit::Failed);
-    }
-    let done = revert.write_back().await?;
-    output::print(global.output, &done, || match done.lsn {
-        0 => "nothing was changed".to_owned(),
-        lsn => {
+
+    /// Returns a warning if the write is only a part of a series of deletes.
+    async fn series_warning(&self, mistake: &Mistake, later: &LaterWrites<'_>) -> anyhow::Result<Option<String>> {
+        let series = match later.last_part {
+            // Only its end shows where a series begins.
+            Some(last) => {
+                let end = WriteRange { first: last, last }.read(self.past, self.range.clone(), self.prefix()).await?;
+                end.series_began.zip(Some(last))
+            }
+            None => mistake.series_began.zip(Some(mistake.until_lsn())),
+        };
+        Ok(series.map(|(first, last)| {
             format!(
-                "put {} and deleted {}, as they were at LSN {then}; last LSN {lsn}",
-                counted(done.put, "key"),
-                done.deleted
+                "this is only a part of a series of deletes, from LSN {first} to LSN {last}; {} reverts all of them",
+                series_command(first, last, Some(self.keys), self.args.notation)
             )
+        }))
+    }
+
+    async fn carry_out(&self, plan: Plan, later: LaterWrites<'a>) -> anyhow::Result<Exit> {
+        let Plan { report: planned, sample, differences } = plan;
+        let UndoReport { to_lsn, until_lsn, put, deleted, .. } = planned;
+        if put + deleted + planned.changed_meanwhile + planned.expired == 0 {
+            self.explain_no_change(&planned);
+            return self.print_unchanged(&planned).map(|()| Exit::Ok);
         }
-    })?;
-    if done.lease_ended > 0 {
+        let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+        let command = command::with_lsns(arguments, to_lsn, until_lsn);
+        let has_writes = put + deleted > 0;
+        if self.args.dry_run {
+            if let Some(table) = sample.into_table().filter(|_| self.global.output == OutputFormat::Table) {
+                output::print(OutputFormat::Table, &(), || table)?;
+            }
+            output::eprint(preview::numbers(&planned));
+            if has_writes && self.global.output == OutputFormat::Table {
+                output::eprint(format!("nothing was changed (dry run); {command} does it"));
+            }
+            return Ok(Exit::Ok);
+        }
+        if has_writes && !self.args.yes {
+            sample.into_table().into_iter().chain([preview::numbers(&planned)]).for_each(output::eprint);
+            let question = format!("Put {} and delete {deleted}, as they were at LSN {to_lsn}?", counted(put, "key"));
+            if !output::confirm(&question, false)? {
+                output::eprint("nothing was changed");
+                return Ok(Exit::Failed);
+            }
+        }
+        // The download or the question may have taken long.
+        let since = Instant::now().checked_sub(LINK_LAG_MAX).unwrap_or(self.started).max(self.started);
+        links::catch_up(&self.past.client, since, self.global.timeout).await??;
+        if has_writes && self.args.to.is_some() {
+            output::eprint(format!("if this is interrupted, {command} continues it"));
+        }
+        let bulk = BulkWriter::new(self.past.client.clone(), AckLevel::Committed);
+        let done = planned.before_writes();
+        let mut reverter =
+            Reverter { bulk, clock: self.clock, later, rules: self.rules, notation: self.args.notation, done };
+        let written = reverter.write_all(differences).await;
+        let done = reverter.done;
+        written.with_context(|| {
+            format!("stopped after {}; {command} continues", counted(done.put + done.deleted, "key"))
+        })?;
+        self.print_done(&done)?;
+        Ok(if done.changed_meanwhile > 0 || done.keeps_wrong_value { Exit::Warnings } else { Exit::Ok })
+    }
+
+    fn print_done(&self, done: &UndoReport) -> anyhow::Result<()> {
+        let UndoReport { to_lsn, put, deleted, lsn, .. } = *done;
+        output::print(self.global.output, done, || match lsn {
+            0 => "nothing was changed".to_owned(),
+            _ => format!(
+                "put {} and deleted {deleted}, as they were at LSN {to_lsn}; last LSN {lsn}",
+                counted(put, "key")
+            ),
+        })?;
+        if done.lease_ended > 0 {
+            let one = "key was left as it is, because its lease has";
+            let many = "keys were left as they are, because their leases have";
+            output::eprint(format!("{} ended", counted_as(done.lease_ended, one, many)));
+        }
+        Ok(())
+    }
+
+    fn print_unchanged(&self, report: &UndoReport) -> anyhow::Result<()> {
+        if self.global.output == OutputFormat::Json && !self.args.dry_run {
+            output::print(self.global.output, report, String::new)?;
+        }
+        Ok(())
+    }
+
+    fn explain_no_change(&self, planned: &UndoReport) {
+        let UndoReport { to_lsn, until_lsn, .. } = *planned;
+        if planned.already_done + planned.left_out > 0 {
+            return output::eprint(format!("nothing to undo: {}", preview::numbers(planned)));
+        }
+        if self.args.write.is_some() {
+            return output::eprint(format!("nothing to undo: LSN {until_lsn} has no effect on the data"));
+        }
+        let selection = match self.keys {
+            KeySelection::One(key) => format!("{key:?}"),
+            KeySelection::Prefix(prefix) => format!("--prefix {prefix:?}"),
+        };
+        let end = if self.rules.is_open_ended { "now".to_owned() } else { format!("at LSN {until_lsn}") };
         output::eprint(format!(
-            "{} ended",
-            counted_as(
-                done.lease_ended,
-                "key was left as it is, because its lease has",
-                "keys were left as they are, because their leases have"
-            )
+            "nothing to undo: the values at LSN {to_lsn} are the same as {end}, or have expired\n\
+             next: `mainstay history {selection}` lists the changes; choose an LSN before the change that you want to undo"
         ));
+        self.keys.advice().into_iter().for_each(output::eprint);
     }
-    Ok(if done.changed_meanwhile > 0 || done.keeps_wrong_value { Exit::Warnings } else { Exit::Ok })
-}
-
-fn nothing_done(global: &GlobalArgs, args: &UndoArgs, report: &UndoReport) -> anyhow::Result<()> {
-    if global.output == OutputFormat::Json && !args.dry_run {
-        output::print(global.output, report, String::new)?;
-    }
-    Ok(())
-}
-
-fn explain_no_change(keys: KeySelection<'_>, lsn: u64) {
-    let selection = match keys {
-        KeySelection::One(key) => format!("{key:?}"),
-        KeySelection::Prefix(prefix) => format!("--prefix {prefix:?}"),
-    };
-    output::eprint(format!(
-        "nothing to undo: the values at LSN {lsn} are the same as now, or have expired\n\
-         next: `mainstay history {selection}` lists the changes; choose an LSN before the change that you want to undo"
-    ));
-    keys.advice().into_iter().for_each(output::eprint);
 }

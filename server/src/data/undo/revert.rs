@@ -1,153 +1,150 @@
 //! Writes the old values back, and names each key that it leaves alone.
+//!
+//! Clients go on writing meanwhile. A condition protects each key that exists, and the log shows what the condition "absent" misses.
 
-use anyhow::Context;
-use mainstay_client::{Client, Write};
-use mainstay_status::format::plural::counted;
-use serde::Serialize;
+use std::time::Duration;
 
-use super::covered::CoveredKeys;
-use super::differences::{Difference, DifferenceScan, MomentPair, WRITE_BYTES, WRITE_KEYS};
+use mainstay_client::{Condition, Write};
+
+use super::decide::{Decision, Difference, Rules, decide};
+use super::differences::Differences;
+use super::later::LaterWrites;
+use super::report::UndoReport;
 use crate::data::bulk::BulkWriter;
 use crate::data::clock::ClusterClock;
-use crate::data::put::AckLevel;
 use crate::notation::Notation;
 use crate::output;
 
-#[derive(Debug, Default, Serialize)]
-pub(super) struct UndoReport {
-    /// The LSN whose values are restored.
-    pub(super) to_lsn: u64,
-    pub(super) put: u64,
-    pub(super) deleted: u64,
-    /// Number of keys that were changed meanwhile, and that this command has not changed.
-    pub(super) changed_meanwhile: u64,
-    /// Number of keys that were not written, because their lease has ended.
-    pub(super) lease_ended: u64,
-    /// Whether a key counted in `lease_ended` still has its new value.
-    #[serde(skip)]
-    pub(super) keeps_wrong_value: bool,
-    /// Number of keys that are gone, and whose old values would have expired by now.
-    pub(super) expired: u64,
-    /// LSN of the last write.
-    pub(super) lsn: u64,
-}
-
-impl UndoReport {
-    pub(super) fn at(to_lsn: u64) -> Self {
-        Self { to_lsn, ..Self::default() }
-    }
-
-    pub(super) const fn count(&mut self, difference: &Difference) {
-        match difference.old {
-            _ if difference.has_changed_later => self.changed_meanwhile += 1,
-            _ if difference.has_ended() => self.expired += 1,
-            Some(_) => self.put += 1,
-            None => self.deleted += 1,
-        }
-    }
-}
-
-pub(super) struct RevertPlan<'a> {
-    pub(super) client: &'a Client,
+pub(super) struct Reverter<'a> {
+    pub(super) bulk: BulkWriter,
     pub(super) clock: &'a ClusterClock,
-    /// The moments to compare, newest first.
-    pub(super) steps: &'a [MomentPair],
-    pub(super) covered: Option<CoveredKeys>,
+    pub(super) later: LaterWrites<'a>,
+    pub(super) rules: Rules<'a>,
     pub(super) notation: Notation,
+    pub(super) done: UndoReport,
 }
 
-impl RevertPlan<'_> {
-    pub(super) fn new_report(&self) -> UndoReport {
-        UndoReport::at(self.steps.last().map_or(0, |step| step.old))
+impl Reverter<'_> {
+    pub(super) async fn write_all(&mut self, mut differences: Differences) -> anyhow::Result<()> {
+        self.later.rewind();
+        self.later.catch_up(&mut [], None).await?;
+        while let Some(mut batch) = differences.next_batch()? {
+            self.later.mark(&mut batch).await?;
+            self.write_batch(batch).await?;
+        }
+        self.bulk.confirm().await
     }
 
-    /// Reads the later deletes from the log, up to its end.
-    pub(super) async fn catch_up(&mut self) -> anyhow::Result<()> {
-        match &mut self.covered {
-            Some(covered) => covered.catch_up(self.client).await,
-            None => Ok(()),
+    /// Writes a batch atomically, without the keys that were written later. Reads the log up to its end afterwards.
+    async fn write_batch(&mut self, mut batch: Vec<Difference>) -> anyhow::Result<()> {
+        loop {
+            let now_us = self.clock.now_us_if(batch.iter().any(Difference::has_expiry)).await?;
+            let write = self.prepare(&mut batch, now_us);
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let error = match self.bulk.write(write).await {
+                Ok((written, skipped)) => return self.finish(batch, now_us, written.lsn, &skipped).await,
+                Err(error) => error,
+            };
+            let Some(current) = error.current().filter(|current| current.condition < batch.len()) else {
+                return Err(error.into());
+            };
+            // A node names only the first key whose condition fails. The log names the others.
+            self.later.catch_up(&mut batch, None).await?;
+            let Some(changed) = batch.get_mut(current.condition) else { continue };
+            let is_absent = current.version.is_none();
+            // If no write has removed the value, its time to live or its lease has ended.
+            let has_ended = is_absent && changed.present.take().is_some() && !self.later.lacks_log;
+            changed.is_written_later |= !has_ended;
         }
     }
 
-    /// Marks a key as changed later if a later delete has covered it.
-    pub(super) fn mark(&self, difference: &mut Difference) {
-        difference.has_changed_later |= self.covered.as_ref().is_some_and(|covered| covered.has(difference));
+    /// Returns the write for a batch. Counts and removes the keys that need none, so that each one left has one condition.
+    fn prepare(&mut self, batch: &mut Vec<Difference>, now_us: u64) -> Write {
+        let mut write = Write::new();
+        batch.retain(|difference| {
+            let key = &difference.key[..];
+            match decide(difference, self.rules, now_us) {
+                Decision::Put { old, expected } => {
+                    let condition = expected.map_or_else(|| Condition::absent(key), |lsn| Condition::version(key, lsn));
+                    let ttl = (old.expiry_us != 0).then(|| Duration::from_micros(old.expiry_us - now_us));
+                    write = std::mem::take(&mut write).condition(condition).rewrite(
+                        key,
+                        &old.data[..],
+                        ttl,
+                        &old.metadata(),
+                    );
+                    true
+                }
+                Decision::Delete { expected } => {
+                    write = std::mem::take(&mut write).condition(Condition::version(key, expected)).delete(key);
+                    true
+                }
+                decision => {
+                    self.leave(difference, decision);
+                    false
+                }
+            }
+        });
+        write
+    }
+
+    fn leave(&mut self, difference: &Difference, decision: Decision<'_>) {
+        self.done.count(decision);
+        match decision {
+            Decision::Keep => self.name(difference, "was changed meanwhile, and was left as it is"),
+            Decision::Expired => name_expired(self.notation, difference),
+            _ => {}
+        }
     }
 
     fn name(&self, difference: &Difference, why: &str) {
         output::eprint(format!("{} {why}", self.notation.column(&difference.key)));
     }
 
-    pub(super) fn name_expired(&self, difference: &Difference) {
-        self.name(difference, "would have expired by now, so it stays deleted");
-    }
-
-    pub(super) async fn write_back(&mut self) -> anyhow::Result<UndoReport> {
-        let mut done = self.new_report();
-        let mut differences = DifferenceScan::new(self.client, self.clock, self.steps);
-        let bulk = BulkWriter::new(self.client.clone(), AckLevel::Committed);
-        let (mut batch, mut bytes) = (Vec::new(), 0);
-        while let Some(difference) = differences.next().await? {
-            bytes += difference.bytes();
-            batch.push(difference);
-            if batch.len() >= WRITE_KEYS || bytes >= WRITE_BYTES {
-                self.write_batch(&bulk, std::mem::take(&mut batch), &mut done).await?;
-                bytes = 0;
-            }
-        }
-        self.write_batch(&bulk, batch, &mut done).await?;
-        bulk.confirm().await?;
-        Ok(done)
-    }
-
-    /// Writes a batch atomically, without the keys that were changed meanwhile.
-    async fn write_batch(
-        &mut self,
-        bulk: &BulkWriter,
-        mut batch: Vec<Difference>,
-        done: &mut UndoReport,
-    ) -> anyhow::Result<()> {
-        let stopped = |done: &UndoReport| format!("stopped after {}", counted(done.put + done.deleted, "key"));
-        self.catch_up().await.map_err(|e| e.context(stopped(done)))?;
-        batch.iter_mut().for_each(|difference| self.mark(difference));
-        loop {
-            for left in batch.extract_if(.., |difference| difference.has_changed_later || difference.has_ended()) {
-                done.count(&left);
-                match left.has_changed_later {
-                    true => self.name(&left, "was changed meanwhile, and was left as it is"),
-                    false => self.name_expired(&left),
-                }
-            }
-            if batch.is_empty() {
-                return Ok(());
-            }
-            let has_expiry = batch.iter().any(Difference::has_expiry);
-            let now_us = self.clock.now_us_if(has_expiry).await.with_context(|| stopped(done))?;
-            let write = batch.iter().fold(Write::new(), |write, next| next.add_to(write, now_us));
-            let error = match bulk.write(write).await {
-                Ok((written, skipped)) => {
-                    done.lsn = written.lsn;
-                    self.count_written(&batch, &skipped, done);
-                    return Ok(());
-                }
-                Err(error) => error,
+    /// Counts a batch that was written at `lsn`. `skipped` has the numbers of the puts whose lease has ended.
+    async fn finish(&mut self, batch: Vec<Difference>, now_us: u64, lsn: u64, skipped: &[usize]) -> anyhow::Result<()> {
+        self.done.lsn = lsn;
+        let mut revived = Vec::new();
+        let mut puts = 0;
+        for difference in batch {
+            let decision = decide(&difference, self.rules, now_us);
+            let Decision::Put { expected, .. } = decision else {
+                self.done.count(decision);
+                continue;
             };
-            let Some(changed) = error.current().and_then(|current| batch.get_mut(current.condition)) else {
-                return Err(anyhow::Error::new(error).context(stopped(done)));
-            };
-            let now_us = self.clock.now_us_if(has_expiry).await.with_context(|| stopped(done))?;
-            changed.has_changed_later = !changed.note_expiry(now_us);
+            if skipped.contains(&puts) {
+                self.done.lease_ended += 1;
+                self.done.keeps_wrong_value |= expected.is_some();
+                self.name(&difference, "was left as it is, because the lease of its old value has ended");
+            } else {
+                self.done.count(decision);
+                revived.extend(expected.is_none().then_some(difference));
+            }
+            puts += 1;
         }
+        // A client may have deleted a key between the last look at the log and this write.
+        self.later.catch_up(&mut revived, Some(lsn)).await?;
+        for difference in revived.iter().filter(|difference| difference.is_written_later) {
+            self.delete_again(&difference.key, lsn).await?;
+            self.done.put -= 1;
+            self.leave(difference, Decision::Keep);
+        }
+        Ok(())
     }
 
-    /// Adds a written batch to the report. `skipped` has the indexes of the puts whose lease has ended.
-    fn count_written(&self, batch: &[Difference], skipped: &[usize], done: &mut UndoReport) {
-        batch.iter().for_each(|difference| done.count(difference));
-        let puts: Vec<_> = batch.iter().filter(|difference| difference.old.is_some()).collect();
-        for left in skipped.iter().filter_map(|number| puts.get(*number)) {
-            (done.put, done.lease_ended) = (done.put - 1, done.lease_ended + 1);
-            done.keeps_wrong_value |= left.version.is_some();
-            self.name(left, "was left as it is, because the lease of its old value has ended");
+    /// Deletes a key that this command has put at `lsn`, unless a client has written it since.
+    async fn delete_again(&mut self, key: &[u8], lsn: u64) -> anyhow::Result<()> {
+        match self.bulk.write(Write::new().condition(Condition::version(key, lsn)).delete(key)).await {
+            Ok((written, _)) => self.done.lsn = written.lsn,
+            Err(error) if error.current().is_some() => {}
+            Err(error) => return Err(error.into()),
         }
+        Ok(())
     }
+}
+
+pub(super) fn name_expired(notation: Notation, difference: &Difference) {
+    output::eprint(format!("{} would have expired by now, so it stays deleted", notation.column(&difference.key)));
 }

@@ -1,12 +1,13 @@
 //! Follows a series of deletes back through the log; [`mainstay_backup::restore::series`] decides what belongs to it.
 
+use anyhow::Result;
 use mainstay_backup::restore::series::{DeleteSeries, DeleteSummary, MANY};
-use mainstay_client::{Change, Client, Consistency, Operation, ReadOptions, Result, Scan};
+use mainstay_client::{Change, Operation};
 use mainstay_engine::{CommitTs, Lsn};
 use mainstay_node::service::prefix_end;
 
-use super::differences::KeyRange;
-use super::written::common_prefix;
+use crate::data::past::{Past, PastKeys, PastWrites, is_gap, is_log_gone};
+use crate::data::ranges::{KeyRange, common_prefix, prefix_of};
 
 /// How many records are searched for the previous write of a series, unless the user has said where it begins.
 const RECORDS_MAX: u64 = 100_000;
@@ -16,7 +17,7 @@ const WINDOW_MAX: u64 = 16_384;
 
 /// The earlier writes of a series, newest first.
 pub(super) struct EarlierWrites<'a> {
-    client: &'a Client,
+    past: &'a Past<'a>,
     /// The prefix that the user has named.
     selected: &'a [u8],
     /// Where the series begins according to the user.
@@ -27,8 +28,8 @@ pub(super) struct EarlierWrites<'a> {
 }
 
 impl<'a> EarlierWrites<'a> {
-    pub(super) fn than(client: &'a Client, last: &Change, selected: &'a [u8], first: Option<u64>) -> Self {
-        Self { client, selected, first, series: DeleteSeries::ending_with(deletes(last)), scope: scope(last, selected) }
+    pub(super) fn than(past: &'a Past<'a>, last: &Change, selected: &'a [u8], first: Option<u64>) -> Self {
+        Self { past, selected, first, series: DeleteSeries::ending_with(deletes(last)), scope: scope(last, selected) }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<Change>> {
@@ -42,7 +43,7 @@ impl<'a> EarlierWrites<'a> {
 
     /// Reads a write under the selected prefix, because it may also have deleted keys outside of the scope.
     async fn read_whole(&self, lsn: u64) -> Result<Option<Change>> {
-        self.client.watch(lsn, self.selected, lsn).await?.next().await
+        PastWrites::new(self.past, self.selected, lsn, lsn).next().await
     }
 
     async fn find(&mut self) -> Result<Option<u64>> {
@@ -52,7 +53,7 @@ impl<'a> EarlierWrites<'a> {
         while lowest <= upto && self.series.open_since().is_some() {
             let from = upto.saturating_sub(window - 1).max(lowest);
             let writes = match self.read(from, upto).await {
-                Err(e) if e.code() == "LOG_GONE" => {
+                Err(e) if is_log_gone(&e) || is_gap(&e) => {
                     (lowest, window) = (from + 1, (upto - from).div_ceil(2).max(1));
                     continue;
                 }
@@ -80,7 +81,10 @@ impl<'a> EarlierWrites<'a> {
 
     /// Returns the writes to the scope, each with the ranges that it deletes.
     async fn read(&self, from: u64, upto: u64) -> Result<Vec<(DeleteSummary, Vec<KeyRange>)>> {
-        let mut changes = self.client.watch(from, &self.scope[..], upto).await?;
+        let mut changes = PastWrites::new(self.past, &self.scope, from, upto);
+        if self.first.is_none() {
+            changes = changes.without_opening_archive();
+        }
         let mut writes = Vec::new();
         while let Some(change) = changes.next().await? {
             let deletes = deletes(&change);
@@ -93,18 +97,13 @@ impl<'a> EarlierWrites<'a> {
         Ok(writes)
     }
 
-    /// Counts the keys in ranges, up to `MANY`. Ranges that can no longer be read count as `MANY`.
+    /// Counts the keys in ranges, up to `MANY`. Ranges that cannot be read count as `MANY`.
     async fn count(&self, ranges: &[KeyRange], at_lsn: u64) -> Result<u64> {
-        let (mut keys, options) = (0, ReadOptions { consistency: Consistency::Primary, at_lsn });
-        for (start, end) in ranges {
-            let scan = Scan::range(&start[..], &end[..]).keys_only().limit(MANY).read(options);
-            let mut entries = match self.client.scan(scan).await {
-                Err(e) if e.code() == "HISTORY_GONE" => return Ok(MANY),
-                entries => entries?,
-            };
-            while keys < MANY && entries.next().await?.is_some() {
-                keys += 1;
-            }
+        let mut keys = 0;
+        let mut before = PastKeys::new(self.past, &self.scope, at_lsn);
+        for range in ranges {
+            let Ok(entries) = before.at(at_lsn, range).await else { return Ok(MANY) };
+            keys += entries.count(MANY - keys).await?;
         }
         Ok(keys)
     }
@@ -139,10 +138,4 @@ fn scope(write: &Change, selected: &[u8]) -> Vec<u8> {
     }));
     let directory = common.iter().rposition(u8::is_ascii_punctuation).and_then(|last| common.get(..=last));
     directory.filter(|_| selected.is_empty()).unwrap_or(selected).to_vec()
-}
-
-/// Returns the longest prefix that all keys of a range have.
-fn prefix_of<'a>(start: &'a [u8], end: &'a [u8]) -> &'a [u8] {
-    let common = common_prefix([start, end].into_iter());
-    start.get(..=common.len()).filter(|longer| prefix_end(longer) == end).unwrap_or(common)
 }

@@ -177,3 +177,19 @@ async fn a_restart_keeps_the_log_that_a_linked_cluster_has_not_read() {
         assert!(eu.cluster.primary().await.storage.unwrap().oldest_log_lsn <= unread);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn undo_waits_for_the_later_writes_of_a_linked_cluster() {
+    let (eu, us) = tokio::join!(Region::single("eu"), Region::single("us"));
+    link(&eu, &us).await;
+    eu.client.write(Write::new().put("k/1", "good").put("k/2", "good")).await.unwrap();
+    let bad = eu.client.write(Write::new().put("k/1", "bad").put("k/2", "bad")).await.unwrap().lsn.to_string();
+    settle(&[&eu, &us]).await;
+    cut(&[&us]).await;
+    us.client.put("k/2", "later").await.unwrap();
+    let undo = |timeout| eu.cluster.nodes[0].run(&["undo", "--write", &bad, "--yes", "--timeout", timeout]);
+    crate::support::check_refusal(&undo("3s"), "a link that is down", 1, &["the link to us is behind"]);
+    reconnect(&[&us]);
+    assert_eq!(undo("60s").status.code(), Some(3));
+    us.has(&data(&[("k/1", "good"), ("k/2", "later")])).await;
+}

@@ -13,11 +13,11 @@ use mainstay_status::format::time::now_us;
 use serde_json::json;
 
 use crate::etcd::{self, bytes};
-use crate::support::{Scratch, TestNode, is_full, mainstay, read_jsonl, succeed, until, web};
+use crate::support::{Scratch, TestNode, check_refusal, is_full, mainstay, read_jsonl, succeed, until, web};
 
 const KEYS: [&str; 6] = ["a/1", "a/2", "a/3", "b/1", "b/2", "c"];
 const DAY_MS: u64 = 86_400_000;
-/// Such a value is gone before the next write. It must outlast its own commit, or `undo` takes its expiry for a later change.
+/// Such a value is gone before the next write.
 const AT_ONCE_MS: u64 = 200;
 
 /// The value of each key, and its time to live in days or 0.
@@ -46,6 +46,8 @@ struct Done {
     covered: BTreeSet<String>,
     /// Whether `--before PREFIX` may choose it.
     is_removal: bool,
+    /// Whether it makes `--before PREFIX` refuse an earlier removal.
+    is_other_delete: bool,
 }
 
 /// A node with a repository and all protocols, and perhaps a linked one.
@@ -209,8 +211,13 @@ impl Story<'_> {
             Change::Delete(_) => removed > 1,
             Change::DeletePrefix(_) => removed > 0,
         };
+        let is_other_delete = match &change {
+            Change::Put(..) => false,
+            Change::Delete(keys) if keys.len() == 1 && protocol != Protocol::Etcd => true,
+            _ => removed == 1 && !is_removal,
+        };
         if !covered.is_empty() {
-            self.done.push(Done { lsn, before, covered, is_removal });
+            self.done.push(Done { lsn, before, covered, is_removal, is_other_delete });
         }
     }
 
@@ -227,6 +234,10 @@ impl Story<'_> {
         let Some(last) = self.done.iter().rfind(|write| write.is_removal) else {
             return assert_eq!(out.status.code(), Some(5), "{}", said(&out));
         };
+        if let Some(later) = self.done.iter().find(|write| write.lsn > last.lsn && write.is_other_delete) {
+            let targets = [last, later].map(|write| format!("--to-lsn {} for", write.lsn - 1));
+            return check_refusal(&out, "a later delete", 1, &[&targets[0], &targets[1]]);
+        }
         assert!(out.status.success() && said(&out).contains(&format!("at LSN {} (", last.lsn)), "{}", said(&out));
         assert_eq!(parse(&out.stdout), last.before, "{}", said(&out));
     }
@@ -240,7 +251,7 @@ impl Story<'_> {
             if later.iter().all(|write| !write.covered.contains(key)) {
                 expected.remove(key);
                 expected.extend(before.get(key).map(|old| (key.clone(), old.clone())));
-            } else if before.get(key) != after.get(key) {
+            } else if before.get(key) != after.get(key) && before.get(key) != self.data.get(key) {
                 let is_named = said(&out).contains(&format!("{key} was changed meanwhile"));
                 assert!(is_named && out.status.code() == Some(3), "{key} in the undo of LSN {lsn}: {}", said(&out));
             }
@@ -391,7 +402,6 @@ async fn what_cannot_be_brought_back_is_named() {
     let wrong = client.put("a/plain", "wrong").await.unwrap().lsn.to_string();
     succeed(&["cluster", "drop-history", "--yes", "--endpoints", &node.client]);
     let late = node.run(&["undo", "a/plain", "--write", &wrong, "--yes"]);
-    assert!(late.status.code() == Some(1) && said(&late).contains("| mainstay import -`"), "{late:?}");
-    let restored = site.restore(&advice(&late).iter().skip(1).map(String::as_str).collect::<Vec<_>>()).await;
-    assert_eq!(parse(&restored.stdout), [("a/plain".to_owned(), ("old".to_owned(), 0))].into());
+    assert!(late.status.success() && said(&late).contains("this command reads"), "{late:?}");
+    assert_eq!(client.get("a/plain").await.unwrap().unwrap().value, b"old");
 }

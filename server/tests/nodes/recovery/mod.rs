@@ -2,10 +2,12 @@
 
 mod accidents;
 mod calibration;
+mod deploys;
 mod end_to_end;
 mod evidence;
 mod instant;
 mod instant_cluster;
+mod old_mistakes;
 mod one_cluster;
 mod owners;
 mod recoveries;

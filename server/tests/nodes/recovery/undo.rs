@@ -78,8 +78,17 @@ async fn undo_writes_the_old_values_and_nothing_else() {
     let moment = format!("@{}", good.commit_ts_us);
     let undo = ["undo", "--prefix", "user/", "--to", &moment, "--endpoints", &node.client];
     let planned = succeed(&[&undo[..], &["--dry-run"]].concat());
-    assert_eq!(planned.lines().count(), 1000 + 3, "{planned}");
-    assert!(planned.contains("delete\tuser/new\n") && planned.contains("put\tuser/1100\tvalue 1100\n"), "{planned}");
+    let rows: Vec<_> = planned.lines().map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    // The head, five of the deleted keys, the changed one, the created one, and a note.
+    let others = ["put user/1100 changed value 1100 overwritten", "delete user/new created (no key) by mistake"];
+    assert!(
+        rows.len() == 9 && rows[1] == "put user/0000 deleted value 0 (no key)" && rows[6..8] == others,
+        "{planned}"
+    );
+    let all = node.run(&[&undo[..5], &["--dry-run", "-o", "json"]].concat());
+    let numbers = "deleted 1001 keys, changed 1 and created 1: 1002 to put, 1 to delete";
+    assert!(String::from_utf8_lossy(&all.stderr).contains(numbers), "{all:?}");
+    assert_eq!(all.stdout.lines().count(), 1000 + 3);
     let done = json(&[&undo[..], &["--yes"]].concat(), &[0]);
     assert_eq!((&done["put"], &done["deleted"], &done["to_lsn"]), (&1002.into(), &1.into(), &good.lsn.into()));
 
@@ -146,7 +155,7 @@ async fn a_range_delete_is_one_line_and_one_event_and_can_be_reverted_alone() {
     let event = format!("a client at 127.0.0.1 deleted a range of keys; `mainstay undo --write {lsn}`");
     until("the event", async || succeed(&["events", "--endpoints", &node.client]), |all| all.contains(&event)).await;
 
-    // More later changes than one response has must not hide that the first key was created and deleted again.
+    // A condition cannot see that the first key was created and deleted again.
     client.put(key(0), "created").await.unwrap();
     client.delete(key(0)).await.unwrap();
     for _ in 0..21 {
@@ -198,6 +207,29 @@ async fn an_import_fails_with_the_restore_that_feeds_it() {
     assert_eq!(succeed(&["scan", "user/", "--endpoints", &node.client]), "user/1\t1\nuser/2\tgood\n");
     let mut names = std::fs::read_dir(scratch.path()).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(!names.any(|name| name.to_string_lossy().starts_with("mainstay-restore")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_repository_the_history_stands_in_for_the_log_and_nothing_older_is_guessed() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &["--set=storage.retained_log_bytes=0"]);
+    node.start();
+    let client = Client::connect([node.client.clone()]).unwrap();
+    client.write(Write::new().put("a/1", "old").put("a/2", "old")).await.unwrap();
+    let lsn = client.delete_prefix("a/").await.unwrap().lsn;
+    client.put("a/2", "created").await.unwrap();
+    client.delete("a/2").await.unwrap();
+    let is_gone = async || {
+        client.put("filler", vec![0; 15 << 20]).await.unwrap();
+        client.watch(lsn + 2, "a/", lsn + 2).await.is_err_and(|e| e.code() == "LOG_GONE")
+    };
+    until("the end of the log", is_gone, |is_gone| *is_gone).await;
+    let undo = ["undo", "--prefix=a/", "--write", &lsn.to_string(), "--yes"];
+    let out = node.run(&undo);
+    assert!(out.status.code() == Some(3) && String::from_utf8_lossy(&out.stderr).contains("it is unknown"), "{out:?}");
+    assert_eq!(succeed(&["scan", "a/", "--endpoints", &node.client]), "a/1\told\n");
+    succeed(&["cluster", "drop-history", "--yes", "--endpoints", &node.client]);
+    check_refusal(&node.run(&undo), "no history", 1, &["has no repository", "--repository URL"]);
 }
 
 #[test]

@@ -1,0 +1,186 @@
+//! Follows the writes after a mistake, because an undo must leave their keys alone.
+//!
+//! A condition cannot do that. It misses a key that was put and deleted again, and a delete that has found no key. The client of such a
+//! delete still expects the key to be gone, and only the log shows it.
+
+use std::collections::HashSet;
+
+use mainstay_backup::key_map::{KeyBound, KeyMap};
+use mainstay_client::{Change, Client, History, Operation};
+
+use super::decide::Difference;
+use super::mistake::Mistake;
+use super::series::deletes;
+use super::spill::{Item, Place, SpillQueue};
+use crate::data::past::{Past, PastWrites, is_log_gone};
+use crate::data::ranges::{is_before, range_of};
+
+/// The most changes that a node returns at once.
+const CHANGES_MAX: u32 = 10_000;
+
+/// The keys that clients and links have put or deleted after a mistake.
+pub(super) struct LaterWrites<'a> {
+    past: &'a Past<'a>,
+    /// The LSNs of the reverted writes. `wanted` has their keys, and `prefix` is common to those.
+    reverted: HashSet<u64>,
+    wanted: KeyMap<()>,
+    prefix: Vec<u8>,
+    /// The key that the next part repeats ([`Mistake::next_part_key`]). That does not count as a later delete.
+    next_part_key: Option<Vec<u8>>,
+    /// The LSN of the last further part of the same delete.
+    pub(super) last_part: Option<u64>,
+    /// Whether records are missing in the cluster's log, and no repository has them. Its history of keys then stands in for them.
+    pub(super) lacks_log: bool,
+    /// The first LSN that was not read yet.
+    next: u64,
+    /// The written ranges that [`LaterWrites::mark`] has not reached. The rank of each is its end, and the payload its LSN.
+    ahead: SpillQueue,
+    /// The written ranges that contain the last marked key.
+    reached: Vec<WrittenRange>,
+}
+
+#[derive(Debug)]
+struct WrittenRange {
+    end: Vec<u8>,
+    lsn: u64,
+}
+
+impl WrittenRange {
+    /// Whether this range is at least as new and as long as another one.
+    fn replaces(&self, other: &Self) -> bool {
+        self.lsn >= other.lsn && (self.end.is_empty() || !other.end.is_empty() && self.end >= other.end)
+    }
+}
+
+impl<'a> LaterWrites<'a> {
+    /// `selected` is the user's prefix, which may be the only one that the user may read.
+    pub(super) fn after(past: &'a Past<'a>, mistake: &Mistake, selected: &[u8]) -> Self {
+        let ranges = mistake.pairs.iter().flat_map(|pair| &pair.ranges);
+        // A further part can only be recognized with its keys beyond those.
+        let prefix = if mistake.next_part_key.is_some() { selected } else { mistake.prefix(selected) };
+        Self {
+            past,
+            reverted: mistake.pairs.iter().map(|pair| pair.new).collect(),
+            wanted: ranges.map(|(start, end)| (KeyBound::between(start, end), ())).collect(),
+            prefix: prefix.to_vec(),
+            next_part_key: mistake.next_part_key.clone(),
+            last_part: None,
+            lacks_log: false,
+            next: mistake.pairs.first().map_or(u64::MAX, |pair| pair.new + 1),
+            ahead: SpillQueue::default(),
+            reached: Vec::new(),
+        }
+    }
+
+    /// Reads the log up to its end, and marks the keys of `batch` that it finds there. The keys must be in order.
+    ///
+    /// `own_lsn` is the write of that batch, if it was written. Only what has come before that write is marked then.
+    pub(super) async fn catch_up(&mut self, batch: &mut [Difference], own_lsn: Option<u64>) -> anyhow::Result<()> {
+        let end = self.past.client.lsn_at(0).await?;
+        let Some(own_lsn) = own_lsn.filter(|lsn| (self.next..=end).contains(lsn)) else {
+            return self.read_up_to(end, batch).await;
+        };
+        self.read_up_to(own_lsn - 1, batch).await?;
+        self.next = own_lsn + 1;
+        self.read_up_to(end, &mut []).await
+    }
+
+    async fn read_up_to(&mut self, last: u64, batch: &mut [Difference]) -> anyhow::Result<()> {
+        let mut writes = PastWrites::new(self.past, &self.prefix, self.next, last);
+        loop {
+            match writes.next().await {
+                Ok(Some(change)) => self.add(change, batch)?,
+                Ok(None) => break,
+                Err(e) if is_log_gone(&e) => {
+                    self.lacks_log = true;
+                    break;
+                }
+                Err(e) => return Err(e),
+            }
+        }
+        self.next = self.next.max(last + 1);
+        Ok(())
+    }
+
+    fn add(&mut self, change: Change, batch: &mut [Difference]) -> anyhow::Result<()> {
+        if change.is_expiry || self.reverted.contains(&change.lsn) {
+            return Ok(());
+        }
+        let is_part = matches!(
+            &change.operations[..],
+            [Operation::Delete { key }, _, ..] if Some(key) == self.next_part_key.as_ref()
+        );
+        if is_part {
+            self.next_part_key = deletes(&change).next_part_key().map(<[u8]>::to_vec);
+            self.last_part = Some(change.lsn);
+        }
+        for (start, end) in change.operations.into_iter().skip(usize::from(is_part)).map(range_of) {
+            if !is_before(&start, &end) || !self.wanted.overlaps(&KeyBound::between(&start, &end)) {
+                continue;
+            }
+            let first = batch.partition_point(|difference| difference.key < start);
+            for difference in batch.iter_mut().skip(first).take_while(|difference| is_before(&difference.key, &end)) {
+                difference.is_written_later = true;
+            }
+            self.ahead
+                .push(Item { place: Place { key: start, rank: end }, payload: change.lsn.to_le_bytes().into() })?;
+        }
+        Ok(())
+    }
+
+    /// Marks the keys that were written later. The keys must ascend, also from one call to the next.
+    pub(super) async fn mark(&mut self, batch: &mut [Difference]) -> anyhow::Result<()> {
+        for difference in batch.iter_mut() {
+            let last_write = self.last_write_of(&difference.key)?;
+            difference.is_written_later |= last_write > difference.until_lsn;
+        }
+        if self.lacks_log {
+            mark_from_history(&self.past.client, batch).await?;
+        }
+        Ok(())
+    }
+
+    /// Lets [`LaterWrites::mark`] begin again with the first key. It then knows only the writes that it has not seen before.
+    pub(super) fn rewind(&mut self) {
+        self.reached.clear();
+    }
+
+    /// Returns the LSN of the last write that has covered a key, or 0.
+    fn last_write_of(&mut self, key: &[u8]) -> anyhow::Result<u64> {
+        self.reached.retain(|range| is_before(key, &range.end));
+        while self.ahead.first_key().is_some_and(|start| start <= key)
+            && let Some(Item { place, payload }) = self.ahead.pop()?
+        {
+            let range = WrittenRange { end: place.rank, lsn: u64::from_le_bytes(payload[..].try_into()?) };
+            if is_before(key, &range.end) && !self.reached.iter().any(|other| other.replaces(&range)) {
+                self.reached.retain(|other| !range.replaces(other));
+                self.reached.push(range);
+            }
+        }
+        Ok(self.reached.iter().map(|range| range.lsn).max().unwrap_or(0))
+    }
+}
+
+/// Marks the keys that have changed later according to the history of keys. That history lacks the deletes that have found no key, and
+/// does not tell a delete from the end of a lease.
+async fn mark_from_history(client: &Client, batch: &mut [Difference]) -> mainstay_client::Result<()> {
+    let mut parts = vec![batch];
+    while let Some(part) = parts.pop() {
+        let Some((first, last)) = part.first().zip(part.last()) else { continue };
+        let until_lsn = part.iter().map(|difference| difference.until_lsn).min().unwrap_or(0);
+        let keys = History::range(&first.key[..], [&last.key[..], &[0]].concat());
+        let history = client.history_with(keys.limit(CHANGES_MAX)).await?;
+        for change in &history.changes {
+            let found = part.binary_search_by(|difference| difference.key[..].cmp(&change.key)).ok();
+            let Some(difference) = found.and_then(|index| part.get_mut(index)) else { continue };
+            let is_expiry = change.value.is_none() && (1..=change.commit_ts_us).contains(&difference.wrong_expiry_us);
+            difference.is_written_later |= change.lsn > difference.until_lsn && !is_expiry;
+        }
+        // The newest changes come first, so those of busy keys can hide the others.
+        if history.more && history.changes.last().is_some_and(|change| change.lsn > until_lsn) && part.len() > 1 {
+            let (left, right) = part.split_at_mut(part.len() / 2);
+            parts.extend([left, right]);
+        }
+    }
+    Ok(())
+}
