@@ -20,9 +20,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const HELD_WAIT: Duration = Duration::from_secs(15);
 
 const QUESTION: &str = "Give up all deleted and overwritten values on every node? `undo`, `history`, and reads at \
-    an earlier LSN can no longer reach them. Current values and backups stay.";
+    an earlier LSN can then reach them only in the repository. Current values and backups stay.";
 
-/// Free the disk space of deleted and overwritten values now; `undo` can no longer bring them back
+/// Free the disk space of deleted and overwritten values now; `undo` then needs the repository
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:

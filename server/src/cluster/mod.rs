@@ -65,7 +65,7 @@ Examples:
     Promote(PromoteArgs),
     /// Correct the time of the cluster if it differs from the clocks of its machines
     CorrectTime(correct_time::CorrectTimeArgs),
-    /// Free the disk space of deleted and overwritten values now; `undo` can no longer bring them back
+    /// Free the disk space of deleted and overwritten values now; `undo` then needs the repository
     DropHistory(drop_history::DropHistoryArgs),
     /// List or export writes that a failover lost
     LostWrites(LostWritesArgs),

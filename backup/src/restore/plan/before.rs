@@ -18,6 +18,7 @@ use crate::plural::counted;
 use crate::repository::documents::BaseSummary;
 use crate::repository::wal_object::WalObject;
 use crate::restore::remote::read_base;
+use crate::restore::series::DeleteSummary;
 use crate::window::utc;
 
 /// How much older log a search that has its answer may still read, and the least that one object counts for.
@@ -30,13 +31,13 @@ struct FoundWrite {
     /// The kind of write in the description of the target, such as "delete of".
     what: &'static str,
     warnings: Vec<String>,
-    /// The deletes after this write. The user may mean those.
-    later: Option<LaterDeletes>,
+    /// The targets to choose from, if clients have deleted keys after this write. The user may mean those deletes.
+    choices: Option<String>,
 }
 
 impl FoundWrite {
     const fn new(lsn: Lsn, ts: CommitTs, what: &'static str) -> Self {
-        Self { lsn, ts, what, warnings: Vec::new(), later: None }
+        Self { lsn, ts, what, warnings: Vec::new(), choices: None }
     }
 
     const fn of_key(KeyChange { lsn, ts, kind }: KeyChange) -> Self {
@@ -67,7 +68,7 @@ impl FoundWrite {
                 first.lsn.prev()
             ));
         }
-        found.later = removals.deletes_after(chosen);
+        found.choices = removals.deletes_after(chosen).map(|later| targets(&first, found.lsn, later));
         Some(found)
     }
 }
@@ -83,7 +84,7 @@ impl Planner {
         let found = self.last_change(history, key, Lsn::ZERO).await?;
         let chosen = found.as_ref().map(|found| found.lsn);
         let others = if has_choice { self.later_changes(history, key, chosen).await? } else { Vec::new() };
-        let Some(FoundWrite { lsn, ts, what, mut warnings, later }) = found else {
+        let Some(FoundWrite { lsn, ts, what, mut warnings, choices: targets }) = found else {
             return Err(if others.is_empty() {
                 Error::UnknownTarget(format!(
                     "key {key} has not changed in the archive, and no write has deleted a range or several keys under it"
@@ -92,8 +93,10 @@ impl Planner {
                 Error::Ambiguous(format!("{key} has changed only in older histories. Choose {}", choices(&others)))
             });
         };
-        if let Some(later) = later {
-            return Err(several_deletes(key, (lsn, ts), later));
+        if let Some(targets) = targets {
+            return Err(Error::SeveralTargets(format!(
+                "LSN {lsn} is the last write that has deleted several keys under {key}, but {targets}"
+            )));
         }
         if !others.is_empty() {
             warnings.push(format!(
@@ -244,23 +247,22 @@ impl Planner {
     }
 }
 
-/// Returns the refusal to choose between a delete of several keys and the deletes after it.
-fn several_deletes(prefix: &str, bulk: (Lsn, CommitTs), later: LaterDeletes) -> Error {
+/// Names the targets for a delete of several keys, and for the deletes after it. `first` begins the series that ends at `chosen`.
+fn targets(first: &DeleteSummary, chosen: Lsn, later: LaterDeletes) -> String {
     let target = |(lsn, ts): (Lsn, CommitTs), what: &str| {
         format!("--to-lsn {} for the moment before {what} ({})", lsn.prev(), utc(ts))
     };
-    let mut targets = vec![target(bulk, "that write")];
+    let bulk = if first.lsn < chosen { "the series of deletes that it ends" } else { "that write" };
+    let mut targets = vec![target((first.lsn, first.ts), bulk)];
     match later.writes {
         1 => targets.push(target(later.last, "the later one")),
         _ => targets.extend([target(later.first, "the first of the later ones"), target(later.last, "the last one")]),
     }
-    Error::SeveralTargets(format!(
-        "LSN {} is the last write that has deleted several keys under {prefix}, but clients have deleted keys there in {} since. \
-         Instead of --before, choose {}",
-        bulk.0,
+    format!(
+        "clients have deleted keys there in {} since. Instead of --before, choose {}",
         counted(later.writes, "write"),
         targets.join(", or ")
-    ))
+    )
 }
 
 /// Calls `see` for the writes in a slice, newest first.

@@ -79,7 +79,7 @@ struct Line<'a> {
 pub(crate) async fn run(global: &GlobalArgs, args: HistoryArgs) -> anyhow::Result<Exit> {
     let keys = args.keys.keys()?;
     let range = keys.range(args.notation)?;
-    let past = Past::new(global, &args.past, &range.0)?;
+    let past = Past::new(global, &args.past, &range.0)?.with_optional_log(args.summary);
     let groups_deletes = global.output == OutputFormat::Table && matches!(keys, KeySelection::Prefix(_));
     let request = Request { args: &args, format: global.output, past: &past, range: &range, groups_deletes };
     let print = async { if args.summary { request.print_summary().await } else { request.print_changes().await } };
@@ -116,11 +116,24 @@ impl Request<'_> {
     /// Returns whether there was any change.
     async fn print_summary(&self) -> anyhow::Result<bool> {
         let start = self.past.start_of(self.since_us()).await?;
-        let summary = Summary::of(self.past, self.range, start.after_lsn + 1, self.last_lsn().await?).await?;
+        let last_lsn = self.last_lsn().await?;
+        let mut first_lsn = start.after_lsn + 1;
+        let summary = loop {
+            match Summary::of(self.past, self.range, first_lsn, last_lsn).await {
+                Err(e) if past::is_log_gone(&e) => {
+                    let oldest = self.past.oldest_in_log().await?;
+                    first_lsn = Some(oldest).filter(|oldest| *oldest > first_lsn).ok_or(e)?;
+                }
+                summary => break summary?,
+            }
+        };
         if !summary.is_empty() || self.format == OutputFormat::Json {
             output::print(self.format, &summary, || summary.text())?;
         }
-        self.past.note_cut(start.cut_at_us);
+        match first_lsn > start.after_lsn + 1 {
+            true => output::eprint(format!("changes before LSN {first_lsn} are missing: the log no longer has them")),
+            false => self.past.note_cut(start.cut_at_us),
+        }
         Ok(!summary.is_empty())
     }
 

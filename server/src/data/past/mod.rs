@@ -7,6 +7,8 @@ mod archive;
 mod keys;
 mod writes;
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use clap::Args;
 use mainstay_client::{Client, History, ReadOptions};
 use mainstay_engine::CommitTs;
@@ -17,7 +19,7 @@ use tokio::sync::OnceCell;
 use super::get::ReadArgs;
 use crate::backup::ClusterRepositoryArgs;
 use crate::connect::{self, FoundMoment};
-use crate::failure::{AdvisedError, Hint};
+use crate::failure::{AdvisedError, Hint, classify};
 use crate::{GlobalArgs, output};
 use archive::Archive;
 pub(super) use keys::{Entries, PastKeys};
@@ -40,6 +42,9 @@ pub(super) struct Past<'a> {
     prefix: Vec<u8>,
     /// Set when the repository is first needed. `None` if the cluster has no repository, and the user has named none.
     archive: OnceCell<Option<Archive>>,
+    /// Whether the command can do without old records of the log if this shell cannot read the repository.
+    log_is_optional: bool,
+    has_failed_to_open: AtomicBool,
 }
 
 /// The record after which the writes since a time begin.
@@ -51,7 +56,21 @@ pub(super) struct Start {
 
 impl<'a> Past<'a> {
     pub(super) fn new(global: &'a GlobalArgs, args: &'a PastArgs, prefix: &[u8]) -> anyhow::Result<Self> {
-        Ok(Self { client: connect::client(global)?, global, args, prefix: prefix.to_vec(), archive: OnceCell::new() })
+        Ok(Self {
+            client: connect::client(global)?,
+            global,
+            args,
+            prefix: prefix.to_vec(),
+            archive: OnceCell::new(),
+            log_is_optional: false,
+            has_failed_to_open: AtomicBool::new(false),
+        })
+    }
+
+    /// Lets a repository that cannot be opened count as none, as long as only the log is needed. A busy node releases its log long before
+    /// its history window ends, and a command within that window must not depend on credentials.
+    pub(super) fn with_optional_log(self, log_is_optional: bool) -> Self {
+        Self { log_is_optional, ..self }
     }
 
     async fn archive(&self) -> anyhow::Result<Option<&Archive>> {
@@ -63,6 +82,18 @@ impl<'a> Past<'a> {
     async fn archive_after(&self, refusal: mainstay_client::Error) -> anyhow::Result<&Archive> {
         if !is_gone(&refusal) {
             return Err(refusal.into());
+        }
+        if self.log_is_optional && refusal.code() == "LOG_GONE" {
+            if !self.has_failed_to_open.load(Ordering::Relaxed)
+                && let Err(error) = self.archive().await
+            {
+                self.has_failed_to_open.store(true, Ordering::Relaxed);
+                let advice = classify(&error).1.unwrap_or_default();
+                output::eprint(format!("warning: cannot read the older log in the repository: {error}; {advice}"));
+            }
+            if self.has_failed_to_open.load(Ordering::Relaxed) {
+                return Err(refusal.into());
+            }
         }
         let no_repository = "the cluster no longer has that moment, and has no repository to read it from";
         self.archive().await?.ok_or_else(|| anyhow::Error::new(refusal).context(no_repository))
@@ -112,6 +143,12 @@ impl<'a> Past<'a> {
         }
     }
 
+    /// Returns the first LSN that the log of the primary still has.
+    pub(super) async fn oldest_in_log(&self) -> anyhow::Result<u64> {
+        let status = connect::primary_status(self.global).await?;
+        Ok(status.storage.map_or(0, |storage| storage.oldest_log_lsn))
+    }
+
     /// Whether a repository can have what the cluster no longer has.
     pub(super) async fn has_archive(&self) -> anyhow::Result<bool> {
         Ok(self.archive().await?.is_some())
@@ -129,7 +166,7 @@ impl<'a> Past<'a> {
     }
 }
 
-/// Whether an error says that the log of the cluster lacks records, and that no repository was there to ask.
+/// Whether an error says that the log of the cluster lacks records, and that no repository could be asked.
 pub(super) fn is_log_gone(error: &anyhow::Error) -> bool {
     error.downcast_ref::<mainstay_client::Error>().is_some_and(|error| error.code() == "LOG_GONE")
 }

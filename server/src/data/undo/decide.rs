@@ -2,6 +2,7 @@
 //! from the archive.
 
 use mainstay_client::{Entry, Metadata};
+use prost::bytes::Bytes;
 use serde::Serialize;
 
 /// An undo writes a time to live, so the expiry moves by the time that the write takes. A second undo must find nothing to do.
@@ -10,8 +11,8 @@ const EXPIRY_TOLERANCE_US: u64 = 2_000_000;
 /// A value, with all that is stored beside it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct StoredValue {
-    #[prost(bytes = "vec", tag = "1")]
-    pub(super) data: Vec<u8>,
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) data: Bytes,
     /// The expiry, or 0.
     #[prost(uint64, tag = "2")]
     pub(super) expiry_us: u64,
@@ -26,7 +27,7 @@ pub(super) struct StoredValue {
 
 impl StoredValue {
     pub(super) fn new(entry: Entry, Metadata { lease, fields }: Metadata) -> Self {
-        Self { data: entry.value, expiry_us: entry.expiry_us, lease, fields, version: entry.version }
+        Self { data: entry.value.into(), expiry_us: entry.expiry_us, lease, fields, version: entry.version }
     }
 
     pub(super) fn metadata(&self) -> Metadata {
@@ -82,8 +83,8 @@ impl Damage {
 /// All that is known about a key which the mistake has damaged.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Difference {
-    #[prost(bytes = "vec", tag = "1")]
-    pub(super) key: Vec<u8>,
+    #[prost(bytes = "bytes", tag = "1")]
+    pub(super) key: Bytes,
     #[prost(enumeration = "Damage", tag = "2")]
     pub(super) damage: i32,
     /// The LSN at which the mistake has ended for this key.
@@ -173,7 +174,12 @@ mod tests {
     fn value(text: &str, version: u64) -> Option<StoredValue> {
         let (data, expiry_s) = text.split_once('@').unwrap_or((text, "0"));
         let expiry_us = expiry_s.parse::<u64>().unwrap() * 1_000_000;
-        (text != "-").then(|| StoredValue { data: data.into(), expiry_us, version, ..StoredValue::default() })
+        (text != "-").then(|| StoredValue {
+            data: data.to_owned().into(),
+            expiry_us,
+            version,
+            ..StoredValue::default()
+        })
     }
 
     fn decided(values: &str, is_written_later: bool, rules: Rules<'_>) -> String {

@@ -29,7 +29,7 @@ pub(super) struct LaterWrites<'a> {
     next_part_key: Option<Vec<u8>>,
     /// The LSN of the last further part of the same delete.
     pub(super) last_part: Option<u64>,
-    /// Whether records are missing in the cluster's log, and no repository has them. Its history of keys then stands in for them.
+    /// Whether records are missing in the cluster's log, and cannot be read elsewhere. Its history of keys then stands in for them.
     pub(super) lacks_log: bool,
     /// The first LSN that was not read yet.
     next: u64,
@@ -74,21 +74,16 @@ impl<'a> LaterWrites<'a> {
 
     /// Reads the log up to its end, and marks the keys of `batch` that it finds there. The keys must be in order.
     ///
-    /// `own_lsn` is the write of that batch, if it was written. Only what has come before that write is marked then.
-    pub(super) async fn catch_up(&mut self, batch: &mut [Difference], own_lsn: Option<u64>) -> anyhow::Result<()> {
-        let end = self.past.client.lsn_at(0).await?;
-        let Some(own_lsn) = own_lsn.filter(|lsn| (self.next..=end).contains(lsn)) else {
-            return self.read_up_to(end, batch).await;
-        };
-        self.read_up_to(own_lsn - 1, batch).await?;
-        self.next = own_lsn + 1;
-        self.read_up_to(end, &mut []).await
-    }
-
-    async fn read_up_to(&mut self, last: u64, batch: &mut [Difference]) -> anyhow::Result<()> {
+    /// `own_lsns` are the writes of this command since the last call. They do not count.
+    pub(super) async fn catch_up(&mut self, batch: &mut [Difference], own_lsns: &[u64]) -> anyhow::Result<()> {
+        let last = self.past.client.lsn_at(0).await?;
+        while own_lsns.contains(&self.next) {
+            self.next += 1;
+        }
         let mut writes = PastWrites::new(self.past, &self.prefix, self.next, last);
         loop {
             match writes.next().await {
+                Ok(Some(change)) if own_lsns.contains(&change.lsn) => {}
                 Ok(Some(change)) => self.add(change, batch)?,
                 Ok(None) => break,
                 Err(e) if is_log_gone(&e) => {

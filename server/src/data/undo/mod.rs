@@ -17,6 +17,7 @@ mod report;
 mod revert;
 mod series;
 mod spill;
+mod spool;
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -40,12 +41,12 @@ use crate::output::{self, OutputFormat};
 use crate::{GlobalArgs, terminate};
 pub(super) use command::series_command;
 use decide::{Damage, Decision, Difference, Rules, decide};
-use differences::Differences;
 use later::LaterWrites;
 use mistake::{Mistake, WriteRange};
 use preview::Sample;
 use report::{Source, UndoReport};
 use revert::Reverter;
+use spool::{Spool, SpoolWriter};
 
 /// How far a link may be behind when the writes begin.
 const LINK_LAG_MAX: Duration = Duration::from_secs(2);
@@ -117,7 +118,7 @@ struct Plan {
     report: UndoReport,
     sample: Sample,
     /// The keys to write or to name. A dry run keeps none.
-    differences: Differences,
+    differences: Spool,
 }
 
 pub(crate) async fn run(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<Exit> {
@@ -128,7 +129,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<E
             "warning: KEY is empty, so this reverts no other key; if KEY comes from a variable, check that it is set",
         );
     }
-    let past = &Past::new(global, &args.past, &range.0)?;
+    let past = &Past::new(global, &args.past, &range.0)?.with_optional_log(args.write.is_some());
     let clock = &ClusterClock::new(past.client.clone());
     let only = if args.only.is_empty() { &Damage::ALL[..] } else { &args.only };
     let rules = Rules { only, is_open_ended: args.write.is_none() && args.until.is_none() };
@@ -159,9 +160,7 @@ impl<'a> Undo<'a> {
         warnings.extend(self.series_warning(&mistake, &later).await?);
         if later.lacks_log && plan.report.put > 0 {
             let unknown = "whether it ends a series of deletes, and whether clients have deleted its keys again";
-            warnings.push(format!(
-                "the log no longer has this mistake, and there is no repository, so it is unknown {unknown}"
-            ));
+            warnings.push(format!("the log no longer has this mistake, so it is unknown {unknown}"));
         }
         warnings.iter().for_each(|warning| output::eprint(format!("warning: {warning}")));
         let exit = self.carry_out(plan, later).await?;
@@ -207,30 +206,31 @@ impl<'a> Undo<'a> {
     /// Decides for each key, and counts the decisions. A dry run with JSON output prints them.
     async fn plan(&self, mistake: &Mistake, later: &mut LaterWrites<'_>) -> anyhow::Result<Plan> {
         let mut keys = PastKeys::new(self.past, mistake.prefix(self.prefix()), mistake.until_lsn());
-        let mut found = Differences::find(&mut keys, self.clock, &mistake.pairs).await?;
+        let mut found = differences::find(&mut keys, self.clock, &mistake.pairs).await?;
         let source = if keys.is_restored() { Source::Archive } else { Source::History };
         // This removes the restored keys from the disk.
         drop(keys);
-        later.catch_up(&mut [], None).await?;
-        let report =
+        later.catch_up(&mut [], &[]).await?;
+        let mut report =
             UndoReport { to_lsn: mistake.to_lsn(), until_lsn: mistake.until_lsn(), source, ..Default::default() };
-        let mut plan = Plan { report, sample: Sample::default(), differences: Differences::default() };
+        let mut sample = Sample::default();
+        let mut differences = SpoolWriter::new();
         let UndoArgs { dry_run, notation, .. } = *self.args;
         let mut out = output::stdout();
         while let Some(mut batch) = found.next_batch()? {
             later.mark(&mut batch).await?;
             let now_us = self.clock.now_us_if(batch.iter().any(Difference::has_expiry)).await?;
-            for difference in &batch {
-                let decision = decide(difference, self.rules, now_us);
-                plan.report.count_damage(difference);
-                plan.report.count(decision);
-                plan.sample.add(notation, difference, decision);
+            for difference in batch {
+                let decision = decide(&difference, self.rules, now_us);
+                report.count_damage(&difference);
+                report.count(decision);
+                sample.add(notation, &difference, decision);
                 match decision {
                     Decision::LeftOut | Decision::Done => {}
-                    _ if !dry_run => plan.differences.push(difference)?,
-                    Decision::Expired => revert::name_expired(notation, difference),
+                    _ if !dry_run => differences.push(difference)?,
+                    Decision::Expired => revert::name_expired(notation, &difference),
                     _ if self.global.output == OutputFormat::Json => {
-                        preview::print_line(&mut out, notation, difference, decision)?;
+                        preview::print_line(&mut out, notation, &difference, decision)?;
                     }
                     _ => {}
                 }
@@ -239,7 +239,7 @@ impl<'a> Undo<'a> {
             tokio::task::yield_now().await;
         }
         out.flush()?;
-        Ok(plan)
+        Ok(Plan { report, sample, differences: differences.finish()? })
     }
 
     /// Returns a warning if the write is only a part of a series of deletes.

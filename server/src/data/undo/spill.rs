@@ -57,7 +57,7 @@ const fn cost(place: &Place, payload: &[u8]) -> usize {
     ITEM_BYTES + place.key.len() + place.rank.len() + payload.len()
 }
 
-fn with_advice<T>(result: io::Result<T>) -> anyhow::Result<T> {
+pub(super) fn with_advice<T>(result: io::Result<T>) -> anyhow::Result<T> {
     let directory = std::env::temp_dir;
     result.with_context(|| {
         format!("cannot use a temporary file in {}; set TMPDIR to another directory", directory().display())

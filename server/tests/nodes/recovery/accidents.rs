@@ -342,8 +342,8 @@ async fn a_delete_in_parts_is_reverted_whole_or_not_reported_as_done() {
     assert!(said(&deleted).contains(&format!("from LSN {first} to LSN {last}")), "{deleted:?}");
 
     let before = site.restore(&["--before", "user/", "--prefix", "user/"]).await;
-    let names_first = said(&before).contains(&format!("use --to-lsn {} instead", first - 1));
-    assert!(before.status.code() == Some(3) && names_first, "{}", said(&before));
+    // The last part has removed only one key.
+    check_refusal(&before, "a series", 1, &[&format!("--to-lsn {} for the moment before the series", first - 1)]);
     let one = site.node.run(&["undo", "--write", &last, "--dry-run"]);
     assert_eq!((one.status.code(), &advice(&one)[..3]), (Some(3), &advice(&deleted)[..3]), "{}", said(&one));
     let part = site.node.run(&["undo", "--write", &first.to_string(), "--dry-run"]);

@@ -210,7 +210,13 @@ async fn an_import_fails_with_the_restore_that_feeds_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_repository_the_history_stands_in_for_the_log_and_nothing_older_is_guessed() {
+async fn without_a_readable_repository_the_history_stands_in_for_the_log_and_nothing_older_is_guessed() {
+    history_without_log(&[], "has no repository").await;
+    let elsewhere = Scratch::new();
+    history_without_log(&["--repository", &elsewhere.bucket()], "set MAINSTAY_REPOSITORY").await;
+}
+
+async fn history_without_log(flags: &[&str], refusal: &str) {
     let scratch = Scratch::new();
     let mut node = TestNode::new(&scratch, 1, &["--set=storage.retained_log_bytes=0"]);
     node.start();
@@ -224,12 +230,19 @@ async fn without_a_repository_the_history_stands_in_for_the_log_and_nothing_olde
         client.watch(lsn + 2, "a/", lsn + 2).await.is_err_and(|e| e.code() == "LOG_GONE")
     };
     until("the end of the log", is_gone, |is_gone| *is_gone).await;
-    let undo = ["undo", "--prefix=a/", "--write", &lsn.to_string(), "--yes"];
+    client.put("a/3", "new").await.unwrap();
+    let summary = node.run(&[&["history", "--prefix=a/", "--summary"], flags].concat());
+    assert!(
+        summary.status.success() && String::from_utf8_lossy(&summary.stderr).contains("are missing"),
+        "{summary:?}"
+    );
+    let lsn = lsn.to_string();
+    let undo = [&["undo", "--prefix=a/", "--write", &lsn, "--yes"], flags].concat();
     let out = node.run(&undo);
     assert!(out.status.code() == Some(3) && String::from_utf8_lossy(&out.stderr).contains("it is unknown"), "{out:?}");
-    assert_eq!(succeed(&["scan", "a/", "--endpoints", &node.client]), "a/1\told\n");
+    assert_eq!(succeed(&["scan", "a/", "--endpoints", &node.client]), "a/1\told\na/3\tnew\n");
     succeed(&["cluster", "drop-history", "--yes", "--endpoints", &node.client]);
-    check_refusal(&node.run(&undo), "no history", 1, &["has no repository", "--repository URL"]);
+    check_refusal(&node.run(&undo), "no history", 1, &[refusal]);
 }
 
 #[test]
