@@ -46,6 +46,9 @@ pub(super) struct ConsoleView {
     /// The node that answers.
     node: u64,
     time_us: u64,
+    /// Whether a command needs TLS, and a user, to reach this node.
+    uses_tls: bool,
+    checks_users: bool,
     repository: Option<String>,
     /// What is lost if the disk of the primary, or the disks of all nodes, fail now. `None` without a primary.
     loss: Option<[String; 2]>,
@@ -189,7 +192,7 @@ impl ClusterMonitor {
             return Arc::clone(view);
         }
         let (diagnoses, consoles) = tokio::join!(self.ask(u64::MAX), self.consoles());
-        let mut view = ConsoleView::new(diagnoses, self.node.host.now_us());
+        let mut view = ConsoleView::new(&self.node, diagnoses);
         view.members.iter_mut().for_each(|m| m.console = consoles.get(&m.id).cloned());
         let view = Arc::new(view);
         *cached = Some((Instant::now(), Arc::clone(&view)));
@@ -239,12 +242,12 @@ impl ConsoleView {
         ShownView { view: self, members }
     }
 
-    fn new(diagnoses: Vec<(String, Result<DiagnoseResponse, String>)>, now_us: u64) -> Self {
+    fn new(node: &Node, diagnoses: Vec<(String, Result<DiagnoseResponse, String>)>) -> Self {
         let status = |d: &DiagnoseResponse| d.status.clone().unwrap_or_default();
         let answers: Vec<_> =
             diagnoses.iter().map(|(addr, d)| (addr.clone(), d.as_ref().map(status).map_err(Clone::clone))).collect();
         let own = answers.iter().find_map(|(_, a)| a.as_ref().ok()).cloned().unwrap_or_default();
-        let facts = ClusterFacts::new(&answers, now_us);
+        let facts = ClusterFacts::new(&answers, node.host.now_us());
         let lead = facts.primary();
         let best = primary(&answers).map_or(&own, |(_, s)| s);
         let find =
@@ -261,6 +264,8 @@ impl ConsoleView {
         Self {
             node: own.node_id,
             time_us: facts.now_us,
+            uses_tls: node.tls.is_some(),
+            checks_users: node.checks_users,
             repository: best.archive.as_ref().map(|a| a.repository.clone()).filter(|r| !r.is_empty()),
             loss: lead.map(|p| [p.primary_loss(), p.site_loss()].map(short)),
             archive: lead.and_then(|p| p.archive.as_ref()).map(ArchiveView::new),

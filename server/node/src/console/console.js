@@ -15,7 +15,6 @@ const KEYS_SHOWN = 20;
 const CHILDREN_SHOWN = 50;
 const TRAFFIC_SHOWN = 5;
 const NAME_BYTES_SHOWN = 256;
-const CHANGES_SHOWN = 50;
 const VALUE_BYTES_SHOWN = 65536;
 const MINUTE_US = 60e6;
 
@@ -130,6 +129,17 @@ const quote = (text) => (/^[\w/:.,+@-]+$/.test(text) ? text : `'${text.replaceAl
 // Names this cluster in a command, so that it cannot reach another one at the default address.
 const endpoints = () => `--endpoints ${quote(state.view.members.filter((m) => m.role).map((m) => m.addr).join())}`;
 
+// Says what a shell needs to reach this cluster, if it needs anything.
+function clusterNeeds() {
+  const { uses_tls: usesTls, checks_users: checksUsers } = state.view;
+  if (!usesTls) return checksUsers ? "The shell needs a token in `MAINSTAY_TOKEN`, and `MAINSTAY_TOKEN_WITHOUT_TLS=true`." : "";
+  const token = checksUsers ? ", or `MAINSTAY_TLS_CA` with the path of ca.crt and a token in `MAINSTAY_TOKEN`" : "";
+  return `The shell needs \`MAINSTAY_TLS_CERT\` with the path of your certificate${token}.`;
+}
+
+const REPOSITORY_NEEDS = "To read the repository, the shell needs the credentials of its bucket or access to its directory, " +
+  "and `MAINSTAY_KEY_FILE` if it is encrypted.";
+
 // Numbers and times
 
 function duration(ms) {
@@ -216,6 +226,7 @@ function showNextStep({ members, mode }) {
   setText("last-resort", "Only if the data of every missing node is gone forever, promote a remaining node. This can lose acknowledged writes:");
   const destroyed = hasMajority ? "" : ` --destroyed ${gone.map((m) => m.id)}`;
   setText("promote", `mainstay cluster promote --accept-loss${destroyed} ${endpoints()}`);
+  setMessage("promote-needs", $("last-resort").hidden ? "" : clusterNeeds());
 }
 
 // Shows what a failure would cost now, each figure beside its objective.
@@ -585,6 +596,7 @@ function showCommand() {
   const fraction = us % 1e6 ? `.${`${us % 1e6}`.padStart(6, "0")}` : "";
   const moment = `${new Date(us / 1000).toISOString().slice(0, 19)}${fraction}Z`;
   setText("command-text", `mainstay restore --repository ${quote(state.backups.address)} --data ./restored --to-time ${moment} --new-cluster`);
+  setMessage("command-needs", REPOSITORY_NEEDS);
   $("command").hidden = false;
 }
 
@@ -616,17 +628,6 @@ function readable(bytes, { isCut = false, keepsLines = false } = {}) {
   return isCut ? `${text}…` : text;
 }
 
-function undoCommand({ bytes, isPrefix }, lsn) {
-  const text = textOf(bytes);
-  // Other characters may not survive a clipboard and a terminal, and shells disagree about a quoted backslash.
-  const isPlain = text !== null && /^[\p{L}\p{N}\p{P}\p{S} ]*$/u.test(text) && !text.includes("\\");
-  const word = isPlain ? quote(text) : Array.from(bytes, hex).join("");
-  const prefix = bytes.length ? `--prefix=${word}` : "--all";
-  const key = isPlain && text.startsWith("-") ? `-- ${word}` : word;
-  const keys = isPrefix ? prefix : key;
-  return `mainstay undo ${endpoints()} --to ${lsn}${isPlain ? "" : " --hex"} ${keys}`;
-}
-
 // Scans with the newest data if the cluster has a primary, and otherwise with the data of this node.
 async function scan(query) {
   const isStale = !state.view.loss && !/(^|&)stale=/.test(query);
@@ -645,7 +646,7 @@ function takeTurn(name) {
 function forgetKeys() {
   ["keys", "detail", "traffic"].forEach(takeTurn);
   ["keys", "children", "history", "busiest", "slow"].forEach((id) => setRows(id, []));
-  ["value", "detail-title", "undo-text", "path"].forEach((id) => setText(id, ""));
+  ["value", "detail-title", "undo-text", "older-text", "path"].forEach((id) => setText(id, ""));
   $("prefix").value = "";
   Object.assign(state, { folder: new Uint8Array(), traffic: null, mayReadTraffic: true });
   $("listing").hidden = $("folder").hidden = $("detail").hidden = $("traffic").hidden = true;
@@ -739,40 +740,6 @@ async function showValue(key, isNewest) {
   $("value").hidden = !value.length;
 }
 
-function changeRow(keys, change, completeSince) {
-  const what = cell(keys.isPrefix ? keyButton(bytesOf(change, "key")) : "");
-  if (change.change === "delete") {
-    what.append(element("span", "deleted", "bad-text"));
-  } else {
-    const value = bytesOf(change, "value");
-    what.append(value.length ? element("span", readable(value, { isCut: value.length < change.value_bytes }), "bytes") : element("span", "empty value", "quiet"));
-  }
-  const undo = button("Undo from here", "link", () => {
-    for (const other of $("history").tBodies[0].rows) other.className = other === tr ? "chosen" : "";
-    const whose = keys.isPrefix ? "all these keys back to their values" : "the key back to its value";
-    setText("undo-note", `This command sets ${whose} just before LSN ${change.lsn}. It asks before it writes.`);
-    setText("undo-text", undoCommand(keys, change.lsn - 1));
-    $("undo").hidden = false;
-    $("undo").scrollIntoView({ block: "nearest" });
-  });
-  // The moment before the change must still be in the history.
-  const canUndo = change.lsn > 1 && Number.isSafeInteger(change.lsn) && (completeSince === null || change.time_us > completeSince);
-  const tr = row(cell(change.time_us ? time(change.time_us) : "earlier"), cell(`${change.lsn}`, "number"), what, cell(canUndo ? undo : ""));
-  return tr;
-}
-
-async function showHistory(keys, isNewest) {
-  const query = `${keys.isPrefix ? "prefix" : "key"}=${encode(keys.bytes)}&limit=${CHANGES_SHOWN}`;
-  const found = await request(`v1/history?${query}`, { raw: true }).catch((error) => ({ error }));
-  if (!isNewest()) return;
-  if (found.error) return setMessage("history-note", `The history cannot be read: ${why(found.error)}`);
-  const { changes, more, complete_since_us: since } = found;
-  $("history").tBodies[0].replaceChildren(...changes.map((change) => changeRow(keys, change, since)));
-  $("history").hidden = !changes.length;
-  const limit = more ? "`mainstay history` lists older changes." : since ? `Changes before ${time(since)} may be missing. A restore reaches further back.` : "";
-  setMessage("history-note", `${changes.length ? "" : "No changes were found. "}${limit}`);
-}
-
 // Shows the value and the history of a key, or the changes of all keys with a prefix.
 function showDetail(keys) {
   const isNewest = takeTurn("detail");
@@ -782,7 +749,7 @@ function showDetail(keys) {
   setText("value", "");
   setRows("history", []);
   setText("history-note", "Reading…");
-  $("value").hidden = $("undo").hidden = $("history").hidden = true;
+  $("value").hidden = $("undo").hidden = $("history").hidden = $("more-changes").hidden = $("older").hidden = true;
   $("detail").hidden = false;
   $("detail-title").scrollIntoView({ block: "nearest" });
   if (!keys.isPrefix) showValue(keys.bytes, isNewest);

@@ -35,6 +35,9 @@ pub(crate) use trend::TrendHistory;
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
+/// The script of the page. It is one response, so that a browser never combines the parts of two releases.
+const SCRIPT: &str = concat!(include_str!("console.js"), include_str!("history.js"));
+
 const DAY_US: u64 = 24 * 3_600_000_000;
 
 /// The name and the text of each runbook.
@@ -95,7 +98,7 @@ pub(crate) fn router(node: Node, trend: Arc<TrendHistory>) -> Router {
         .layer(from_fn(only_console))
         .route("/", file("text/html; charset=utf-8", include_str!("index.html")))
         .route("/console.css", file("text/css; charset=utf-8", include_str!("console.css")))
-        .route("/console.js", file("text/javascript; charset=utf-8", include_str!("console.js")))
+        .route("/console.js", file("text/javascript; charset=utf-8", SCRIPT))
         .route("/runbooks/{name}", get(runbook))
         .with_state(Arc::new(ClusterMonitor::new(node)))
 }

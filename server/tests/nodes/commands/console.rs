@@ -2,8 +2,10 @@
 
 use std::process::Command;
 
+use mainstay_client::{Client, History, Write};
+
 use crate::support::web::{Browser, get, http, request};
-use crate::support::{Cluster, Scratch, TestNode, json, succeed, until};
+use crate::support::{BINARY, Cluster, Scratch, TestNode, json, succeed, until};
 
 /// Waits until all replicas know how fresh their data is. Before, a new primary cannot say how long writes had to wait.
 async fn replicas_can_measure(cluster: &Cluster, primary: u64) {
@@ -51,6 +53,35 @@ async fn a_failover_is_in_the_events_and_in_the_report() {
     assert_eq!((code, text.matches("took_over").count()), (200, 2), "{text}");
 }
 
+/// Runs a command of the page in a shell, as it was copied. Returns its output.
+fn run_copied(command: &str, code: i32, variables: &[(&str, &str)]) -> String {
+    let script = command.replacen("mainstay undo", "mainstay undo --yes", 1).replacen("mainstay", "\"$0\"", 1);
+    let out = Command::new("sh").args(["-c", &script, BINARY]).envs(variables.iter().copied()).output().unwrap();
+    assert_eq!(out.status.code(), Some(code), "{command}: {out:?}");
+    String::from_utf8(out.stdout).unwrap()
+}
+
+/// Clicks `write` or `range` in a row of the history, counted from 1. Returns the command that the page offers.
+async fn choose(browser: &Browser, row: usize, action: &str) -> String {
+    browser.click(&format!("#history tbody tr:nth-child({row}) .{action}"));
+    browser.until_text("#undo-text", "mainstay undo").await
+}
+
+async fn list_changes(browser: &Browser, prefix: &str, rows: usize) {
+    browser.value(&format!("$('prefix').value = '{prefix}'"));
+    browser.click("#list-changes");
+    until_rows(browser, rows).await;
+}
+
+async fn until_rows(browser: &Browser, rows: usize) {
+    let count = || async { browser.value("$('history').tBodies[0].rows.length") };
+    until("the changes", count, |shown| *shown == rows).await;
+}
+
+async fn value_of(client: &Client, key: &str) -> Option<String> {
+    client.get(key).await.unwrap().map(|entry| String::from_utf8(entry.value).unwrap())
+}
+
 /// Finds keys with odd names and a deleted key, and runs the commands that undo their last change in a shell.
 async fn check_keys(browser: &Browser, cluster: &Cluster) {
     const HTML: &str = "<img src=x><b>bold</b>";
@@ -60,13 +91,6 @@ async fn check_keys(browser: &Browser, cluster: &Cluster) {
         client.put(key, HTML).await.unwrap();
         client.put(key, "wrong").await.unwrap();
     }
-    let undo = async || {
-        browser.click("#history tbody tr:first-child td:last-child button");
-        let command = browser.until_text("#undo-text", "mainstay undo").await;
-        let script = command.replacen("mainstay undo", "\"$0\" undo --yes", 1);
-        let out = Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_mainstay")]).output().unwrap();
-        assert!(out.status.success(), "{command}: {out:?}");
-    };
     browser.click("#list-keys");
     browser.until_text("#keys", "-it's <b>$HOME</b> `id`").await;
     for (n, key) in keys.into_iter().enumerate() {
@@ -74,14 +98,85 @@ async fn check_keys(browser: &Browser, cluster: &Cluster) {
         browser.until_text("#value", "wrong").await;
         browser.until_text("#history", HTML).await;
         assert_eq!(browser.value("document.querySelectorAll('.browser b, .browser img').length"), 0);
-        undo().await;
+        run_copied(&choose(browser, 1, "write").await, 0, &[]);
         assert_eq!(client.get(key).await.unwrap().unwrap().value, HTML.as_bytes());
     }
     client.delete("..").await.unwrap();
     browser.click("#list-changes");
     browser.until_text("#history", "deleted").await;
-    undo().await;
+    run_copied(&choose(browser, 1, "write").await, 0, &[]);
+    browser.until_text("#undo-note", "the whole write").await;
     assert!(client.get("..").await.unwrap().is_some());
+
+    choose(browser, 2, "range").await;
+    browser.until_text("#undo-text", " --all").await;
+    browser.until_text("#undo-note.bad-text", "every key in the whole database").await;
+    assert_eq!(browser.value("$('undo-needs').textContent"), "");
+}
+
+/// Undoes a range of changes that is longer than the first list.
+async fn check_range(browser: &Browser, client: &Client, variables: &[(&str, &str)]) {
+    client.write(Write::new().put("shop/a", "good").put("shop/b", "good")).await.unwrap();
+    let first = client.write(Write::new().put("shop/a", "wrong").put("other", "good")).await.unwrap().lsn;
+    for n in 0..60 {
+        client.put(format!("shop/new/{n}"), "wrong").await.unwrap();
+    }
+    let last = client.put("shop/b", "wrong").await.unwrap().lsn;
+    client.put("shop/b", "later").await.unwrap();
+    list_changes(browser, "shop/", 50).await;
+    choose(browser, 2, "write").await;
+    browser.click("#more-changes");
+    until_rows(browser, 65).await;
+    assert_eq!(browser.value("$('more-changes').hidden"), true);
+    let command = choose(browser, 63, "range").await;
+    assert!(command.ends_with(&format!("--to {} --until {last} --prefix=shop/", first - 1)), "{command}");
+    assert_eq!(browser.value("document.querySelectorAll('#history .chosen').length"), 62);
+    run_copied(&command, 3, variables);
+    for (key, value) in
+        [("shop/a", Some("good")), ("shop/b", Some("later")), ("shop/new/0", None), ("other", Some("good"))]
+    {
+        assert_eq!(value_of(client, key).await.as_deref(), value, "{key}");
+    }
+}
+
+/// Lists and undoes a change that only the archive has.
+async fn check_archive(browser: &Browser, client: &Client, variables: &[(&str, &str)]) {
+    client.put("old/a", "forgotten").await.unwrap();
+    client.put("old/a", "wrong").await.unwrap();
+    client.drop_history().await.unwrap();
+    let changes = async || client.history_with(History::prefix("old/")).await.unwrap().changes.len();
+    until("the end of the history", changes, |changes| *changes == 1).await;
+    list_changes(browser, "old/", 1).await;
+    browser.until_text("#older-needs", "MAINSTAY_KEY_FILE").await;
+    let listed = run_copied(&browser.until_text("#older-text", "--since").await, 0, variables);
+    assert!(listed.contains("forgotten"), "{listed}");
+    run_copied(&choose(browser, 1, "write").await, 0, variables);
+    browser.until_text("#undo-needs", "MAINSTAY_KEY_FILE").await;
+    assert_eq!(value_of(client, "old/a").await.as_deref(), Some("forgotten"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium and chromedriver"]
+async fn the_console_offers_commands_that_undo_changes_in_a_browser() {
+    const TOKEN: &str = "the-token-of-the-administrator-of-this-test";
+    let scratch = Scratch::new();
+    let browser = Browser::start(&scratch.join("browser")).await;
+    std::fs::write(scratch.join("token"), TOKEN).unwrap();
+    let token_file = format!("--set=access.admin_token_file={}", scratch.join("token").display());
+    let mut node =
+        TestNode::new(&scratch, 1, &["--repository", &scratch.bucket(), "--set=access.users=true", &token_file]);
+    node.start();
+    let client = Client::builder().endpoints([&node.client]).token(TOKEN).token_without_tls().connect().unwrap();
+    browser.open(&format!("http://{}/", http(&node)));
+    until("the form", async || browser.value("!$('login').hidden"), |is_shown| *is_shown == true).await;
+    browser.value(&format!("$('token').value = '{TOKEN}'"));
+    browser.click("#login button");
+    browser.until_text("#backups", "1 base backup").await;
+
+    let variables = [("MAINSTAY_TOKEN", TOKEN), ("MAINSTAY_TOKEN_WITHOUT_TLS", "true")];
+    check_range(&browser, &client, &variables).await;
+    browser.until_text("#undo-needs", "MAINSTAY_TOKEN, and MAINSTAY_TOKEN_WITHOUT_TLS=true").await;
+    check_archive(&browser, &client, &variables).await;
 }
 
 /// Checks the legend of an idle chart, and that a message can contain code, but no HTML.
