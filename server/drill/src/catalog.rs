@@ -23,6 +23,7 @@ pub enum Scenario {
     DiskFull,
     SlowDisk,
     InstantRestore,
+    BadDeploy,
 }
 
 /// The description of a scenario.
@@ -35,7 +36,7 @@ pub struct ScenarioDescription {
 }
 
 impl Scenario {
-    pub const ALL: [Scenario; 16] = [
+    pub const ALL: [Scenario; 17] = [
         Scenario::PrimaryCrash,
         Scenario::PrimaryPause,
         Scenario::Partition,
@@ -52,6 +53,7 @@ impl Scenario {
         Scenario::DiskFull,
         Scenario::SlowDisk,
         Scenario::InstantRestore,
+        Scenario::BadDeploy,
     ];
 
     /// The scenarios of `all`. They need no privilege, and take about two minutes together.
@@ -84,6 +86,7 @@ impl Scenario {
             Scenario::DiskFull => DISK_FULL,
             Scenario::SlowDisk => SLOW_DISK,
             Scenario::InstantRestore => INSTANT_RESTORE,
+            Scenario::BadDeploy => BAD_DEPLOY,
         };
         ScenarioDescription { name, help, fault, must_hold }
     }
@@ -100,7 +103,12 @@ impl Scenario {
     pub const fn keeps_cluster(self) -> bool {
         !matches!(
             self,
-            Scenario::FatFinger | Scenario::Modes | Scenario::TwoSites | Scenario::ZoneLoss | Scenario::BucketLoss
+            Scenario::FatFinger
+                | Scenario::BadDeploy
+                | Scenario::Modes
+                | Scenario::TwoSites
+                | Scenario::ZoneLoss
+                | Scenario::BucketLoss
         ) && !self.loses_region()
             && self.file_system().is_none()
     }
@@ -161,6 +169,12 @@ const FAT_FINGER: [&str; 4] = [
     "A tenth of the data is deleted by mistake; the state before it is restored exactly",
     "a range delete of a tenth of the data",
     "the state before it is restored exactly, to the LSN",
+];
+const BAD_DEPLOY: [&str; 4] = [
+    "bad-deploy",
+    "A bad deploy damages one tenant; undo repairs it from the archive under load",
+    "keys of one tenant are corrupted, deleted and created, and then the history ends",
+    "undo repairs the tenant under load, and loses only its good writes during the deploy",
 ];
 const REGION_LOSS: [&str; 4] = [
     "region-loss",

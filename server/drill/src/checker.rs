@@ -3,6 +3,8 @@
 //! Each write puts a key of its own, its *receipt*, which nothing overwrites or deletes. So the receipts show which writes a
 //! cluster has, and in which order. A replay of those writes decides what every key must be.
 
+pub(crate) mod undo;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, Range};
 
@@ -117,12 +119,23 @@ pub(super) fn compare(
     found: &FoundKeys,
     expected: ExpectedState,
 ) -> CheckResult {
+    compare_except(attempts, reads, found, expected, &BTreeSet::new())
+}
+
+/// Compares like [`compare`], but leaves out the keys that another check has judged.
+pub(super) fn compare_except(
+    attempts: &[Attempt],
+    reads: &[HotKeyRead],
+    found: &FoundKeys,
+    expected: ExpectedState,
+    judged: &BTreeSet<String>,
+) -> CheckResult {
     debug_assert!(attempts.is_sorted_by_key(|a| a.id));
     let receipt_lsn = |a: &Attempt| found.get(&receipt_key(a.id)).map(|receipt| receipt.version);
     let writes = attempts.iter().map(|a| (a, Evidence { receipt_lsn: receipt_lsn(a), ..Evidence::default() }));
     let mut comparer = Comparer { expected, writes: writes.collect(), out: CheckResult::default() };
-    let mut found = found.iter().peekable();
-    for (key, last) in comparer.replay() {
+    let mut found = found.iter().filter(|(key, _)| !judged.contains(*key)).peekable();
+    for (key, last) in comparer.replay().into_iter().filter(|(key, _)| !judged.contains(*key)) {
         while let Some((other, value)) = found.next_if(|(other, _)| other.as_str() < key) {
             comparer.check_stray_value(other, value);
         }

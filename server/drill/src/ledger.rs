@@ -61,9 +61,27 @@ pub(super) enum Reply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case")]
 pub(super) enum LedgerEntry {
-    Intent { id: u64, client: u32, at_us: u64, changes: Vec<KeyChange> },
-    Outcome { id: u64, at_us: u64, outcome: Reply },
-    Mark { at_us: u64, what: String },
+    Intent {
+        id: u64,
+        client: u32,
+        at_us: u64,
+        changes: Vec<KeyChange>,
+    },
+    Outcome {
+        id: u64,
+        at_us: u64,
+        outcome: Reply,
+    },
+    Mark {
+        at_us: u64,
+        what: String,
+    },
+    /// An acknowledged good write that an undo has reverted in these keys.
+    Reverted {
+        id: u64,
+        lsn: u64,
+        keys: Vec<String>,
+    },
 }
 
 impl LedgerEntry {
@@ -218,7 +236,7 @@ fn parse(text: &str) -> anyhow::Result<LedgerContents> {
                 let attempt = attempt.with_context(|| format!("line {}: an outcome without a write ({id})", n + 1))?;
                 (attempt.replied_us, attempt.reply) = (at_us, outcome);
             }
-            LedgerEntry::Mark { .. } => {}
+            LedgerEntry::Mark { .. } | LedgerEntry::Reverted { .. } => {}
         }
     }
     Ok(LedgerContents { attempts: attempts.into_values().collect(), entries, digest: fnv(text.as_bytes()) })

@@ -2,6 +2,7 @@
 //! the fault ends the drill. An error after it fails the run. Nodes are observed only from outside.
 
 mod at_risk;
+mod bad_deploy;
 mod bounded_loss;
 mod bucket_loss;
 pub mod demo;
@@ -37,6 +38,7 @@ use super::scratch::{ClusterOptions, POLL_EVERY, ScratchCluster, ScratchDir, Scr
 use super::store::ScratchStore;
 use super::workload::{RunningLoad, Workload, connect, preload_key};
 use super::{DrillOptions, ProgressCallback, Scenario};
+pub(crate) use bad_deploy::TenantRepair;
 pub(crate) use own_report::ReportedRecovery;
 
 /// Timeout of a step that is not a recovery.
@@ -80,6 +82,7 @@ struct ScenarioRun<'a> {
     /// Recovery times of each fault, if a run has several.
     recoveries: Vec<FaultRecovery>,
     pitr: Option<PointInTimeRestore>,
+    repair: Option<TenantRepair>,
     own_report: Option<ReportedRecovery>,
     replicas_agree: Option<bool>,
     /// Archived LSN at the last check before the fault.
@@ -114,6 +117,7 @@ pub(super) async fn run_once(
             failover::execute(&mut run).await
         }
         Scenario::FatFinger => fat_finger::execute(&mut run).await,
+        Scenario::BadDeploy => bad_deploy::execute(&mut run).await,
         Scenario::RegionLoss
         | Scenario::InstantRestore
         | Scenario::PilotLight
@@ -190,6 +194,7 @@ impl<'a> ScenarioRun<'a> {
             rto: RecoveryTimes::default(),
             recoveries: Vec::new(),
             pitr: None,
+            repair: None,
             own_report: None,
             replicas_agree: None,
             archived_before: 0,

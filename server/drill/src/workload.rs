@@ -32,7 +32,9 @@ const OLD_PRIMARY_EVERY: Duration = Duration::from_millis(50);
 /// Number of keys that are overwritten continually.
 pub(super) const HOT_KEYS: u64 = 32;
 /// Records per write while loading the data set.
-const PRELOAD_BATCH: u64 = 50;
+pub(super) const PRELOAD_BATCH: u64 = 50;
+/// Number of tenants, after [`Workload::use_tenants`].
+pub(super) const TENANTS: u64 = 4;
 /// With [`Workload::skip_ledger`]: one in this many writes is not recorded.
 const SKIP_EVERY: u64 = 50;
 
@@ -66,6 +68,15 @@ pub(super) fn writer_of(value: &[u8]) -> Option<u64> {
 /// Returns the key of the n-th record in the data set.
 pub(super) fn preload_key(n: u64) -> String {
     format!("pre/{n:08}")
+}
+
+pub(super) fn tenant_prefix(tenant: u64) -> String {
+    format!("tenant/{tenant}/")
+}
+
+/// Returns the key of the n-th record of a tenant. The load changes only those with an even number.
+pub(super) fn tenant_record(tenant: u64, n: u64) -> String {
+    format!("{}record/{n:08}", tenant_prefix(tenant))
 }
 
 /// Returns the key of the empty value that proves that a cluster has write `id`.
@@ -110,6 +121,8 @@ pub struct Workload {
     prefixes: Prefixes,
     seed: u64,
     records: u64,
+    /// Number of records of each tenant, or 0 if the load has no tenants.
+    tenant_records: AtomicU64,
     next_id: AtomicU64,
     samples: Mutex<Vec<CallSample>>,
     reads: Mutex<Vec<HotKeyRead>>,
@@ -132,6 +145,7 @@ impl Workload {
             prefixes,
             seed,
             records,
+            tenant_records: AtomicU64::new(0),
             next_id: AtomicU64::new(1),
             samples: Mutex::default(),
             reads: Mutex::default(),
@@ -145,6 +159,11 @@ impl Workload {
     /// Ends the load at this time, even if its owner is too busy to stop it then.
     pub(super) fn end_at(&self, us: u64) {
         self.end_us.store(us, Relaxed);
+    }
+
+    /// From now on, the load creates its keys under the prefixes of the tenants, and overwrites and deletes their records.
+    pub(super) fn use_tenants(&self, records: u64) {
+        self.tenant_records.store(records, Relaxed);
     }
 
     /// Sabotage: from now on, some writes are not recorded in the ledger.
@@ -304,11 +323,17 @@ impl Workload {
     /// Chooses the changes of a write: new keys, hot keys, batches, or a delete of an older key.
     pub(super) fn plan(&self, id: u64) -> Vec<PlannedChange> {
         let mut next = random(self.seed.rotate_left(17) ^ id);
-        let unique = || PlannedChange::Put(format!("uni/{id:010}"));
+        let tenant_records = self.tenant_records.load(Relaxed);
+        let tenant = (tenant_records > 0).then(|| (next() >> 32) % TENANTS);
+        let prefix = tenant.map(tenant_prefix).unwrap_or_default();
+        let even_record = |tenant, n: u64| tenant_record(tenant, n % tenant_records.div_ceil(2) * 2);
+        let unique = || PlannedChange::Put(format!("{prefix}uni/{id:010}"));
         match next() % 100 {
+            0..25 if let Some(tenant) = tenant => vec![PlannedChange::Put(even_record(tenant, next()))],
+            25..35 if let Some(tenant) = tenant => vec![PlannedChange::Delete(even_record(tenant, next()))],
             0..65 => vec![unique()],
             65..80 => vec![PlannedChange::Put(hot_key(next()))],
-            80..90 => (0..3).map(|part| PlannedChange::Put(format!("bat/{id:010}/{part}"))).collect(),
+            80..90 => (0..3).map(|part| PlannedChange::Put(format!("{prefix}bat/{id:010}/{part}"))).collect(),
             _ => {
                 let mut deletable = self.deletable.lock();
                 // Delete only keys that were acknowledged some time ago.
@@ -320,7 +345,7 @@ impl Workload {
 
     pub(super) fn acknowledged(&self, id: u64, plan: &[PlannedChange]) {
         if let [PlannedChange::Put(key)] = plan
-            && key.starts_with("uni/")
+            && key.contains("uni/")
             && id.is_multiple_of(4)
         {
             let mut deletable = self.deletable.lock();

@@ -137,6 +137,26 @@ fn a_mistaken_delete_is_undone_exactly() {
 }
 
 #[test]
+fn a_bad_deploy_is_undone_from_the_archive() {
+    let (code, report) = drill(&["bad-deploy"]);
+    has_passed(code, &report);
+    let undo = &report["runs"][0]["undo"];
+    assert_eq!(undo["printed"]["source"], "archive", "{undo:#}");
+    let range = undo["to_lsn"].as_u64().unwrap() + 1..undo["until_lsn"].as_u64().unwrap();
+    let lost = undo["lost_good_writes"].as_array().unwrap();
+    assert!(lost.len() >= 2 && lost.iter().all(|write| range.contains(&write["lsn"].as_u64().unwrap())), "{undo:#}");
+}
+
+#[test]
+fn each_sabotage_fails_the_repair_of_a_bad_deploy() {
+    fails(&["bad-deploy", "--sabotage", "lose-acked"], &["acknowledged write is lost"]);
+    fails(&["bad-deploy", "--sabotage", "skip-ledger-writes"], &["nobody wrote"]);
+    // A short interval, so that the deleted object has writes from before the deploy.
+    let gap = ["bad-deploy", "--sabotage", "drop-archive-object", "--archive-interval-ms", "100"];
+    fails(&gap, &["not as before the bad deploy"]);
+}
+
+#[test]
 fn a_lost_region_is_restored_from_the_bucket() {
     passes(&["region-loss"]);
 }

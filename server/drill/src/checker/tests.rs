@@ -229,3 +229,55 @@ fn a_read_is_stale_if_it_misses_an_earlier_write_that_is_not_lost() {
         compare_reads(&attempts, &[2, 3].map(|lsn| HotKeyRead { sent_us: 4000, versions: vec![0, lsn] }));
     assert_eq!((without_data.stale_reads, without_data.counts), (1, Counts::default()));
 }
+
+/// Returns writes to `t/` of which 3 and 8 are wrong, the mistake, and the data after a correct undo.
+fn undone() -> (Vec<Attempt>, undo::Mistake, FoundKeys) {
+    let range = KeyChange::DeleteRange { start: "t/r".into(), end: "t/s".into() };
+    let attempts = vec![
+        acked(1, ["t/corrupt", "t/gone", "t/logout", "t/later", "t/r1"].map(|key| put(1, key)).into()),
+        acked(2, vec![put(2, "t/untouched"), put(2, "t/session")]),
+        acked(3, vec![put(3, "t/corrupt"), put(3, "t/later"), put(3, "t/new"), delete("t/gone"), delete("t/logout")]),
+        acked(4, vec![put(4, "t/r1"), put(4, "u/other")]),
+        acked(5, vec![delete("t/session")]),
+        acked(6, vec![put(6, "t/later"), put(6, "t/brief")]),
+        acked(7, vec![delete("t/brief")]),
+        acked(8, vec![range]),
+        acked(9, vec![put(9, "t/later"), delete("t/logout")]),
+    ];
+    let mut found = after(&attempts);
+    found.remove("t/new");
+    for (key, id) in [("t/corrupt", 1), ("t/gone", 1), ("t/r1", 1), ("t/session", 2)] {
+        insert(&mut found, key, id, 10);
+    }
+    let mistake = undo::Mistake { prefix: "t/".into(), to_lsn: 2, until_lsn: 8, wrong_lsns: [3, 8].into() };
+    (attempts, mistake, found)
+}
+
+#[test]
+fn a_correct_undo_loses_only_the_good_writes_in_its_range() {
+    let (attempts, mistake, mut found) = undone();
+    let checked = undo::check(&attempts, &found, &mistake);
+    assert!(checked.unrepaired.is_empty() && checked.revived.is_empty() && checked.overwritten.is_empty());
+    let lost: Vec<_> = checked.reverted.iter().map(|write| (write.lsn, write.keys.join(" "))).collect();
+    assert_eq!(lost, [(4, "t/r1".to_owned()), (5, "t/session".to_owned())]);
+    let others =
+        |found: &FoundKeys| compare_except(&attempts, &[], found, ExpectedState::default(), &checked.keys_in_range);
+    assert_eq!(others(&found).findings, [""; 0]);
+    found.remove("t/untouched");
+    found.remove("u/other");
+    assert_eq!(others(&found).lost, [2, 4].into());
+}
+
+#[test]
+fn each_fault_of_an_undo_is_found() {
+    let (attempts, mistake, mut found) = undone();
+    insert(&mut found, "t/corrupt", 3, 3);
+    insert(&mut found, "t/new", 3, 3);
+    found.remove("t/gone");
+    insert(&mut found, "t/logout", 1, 10);
+    insert(&mut found, "t/later", 1, 10);
+    let checked = undo::check(&attempts, &found, &mistake);
+    assert_eq!(checked.unrepaired, ["t/corrupt", "t/gone", "t/new"]);
+    assert_eq!(checked.revived, ["t/logout"]);
+    assert_eq!(checked.overwritten, ["t/later"]);
+}

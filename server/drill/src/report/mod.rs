@@ -327,6 +327,9 @@ pub(crate) struct RunReport {
     pub(super) replicas_agree: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) pitr: Option<PointInTimeRestore>,
+    /// The repair of `bad-deploy`, with the good writes that it has lost.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) undo: Option<super::scenario::TenantRepair>,
     /// What the cluster itself reports about the recovery.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cluster_report: Option<super::scenario::ReportedRecovery>,
@@ -355,8 +358,13 @@ impl RunReport {
 
     /// Whether the fault could hardly have lost a write, because it neither holds back data nor needs a restore.
     pub(crate) fn mainly_measures_time(&self) -> bool {
-        let restores = |s: Scenario| s.loses_region() || s == Scenario::FatFinger;
+        let restores = |s: Scenario| s.loses_region() || matches!(s, Scenario::FatFinger | Scenario::BadDeploy);
         self.writes_at_risk.is_none() && !Scenario::named(self.scenario).is_some_and(restores)
+    }
+
+    /// Returns the number of good writes that an undo has lost by design.
+    pub(crate) fn undone_writes(&self) -> Option<usize> {
+        self.undo.as_ref().map(|undo| undo.lost_good_writes.len())
     }
 
     /// Returns the times of each fault.

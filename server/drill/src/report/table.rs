@@ -17,7 +17,7 @@ const NOTABLE_GAP_S: f64 = 1.0;
 
 /// Explains the column `outage`.
 pub(super) const OUTAGE: &str = "OUTAGE is compared with the RTO. It lasts from the fault until reads and writes succeed again at 90 % \
-     of the earlier rate; in fat-finger, from noticing the mistake until the first write. \
+     of the earlier rate; in fat-finger, from noticing the mistake until the first write, and in bad-deploy until the undo has ended. \
      If writes paused for longer at another time, that pause counts instead.";
 
 const AT_RISK: &str = "AT RISK counts the writes, acknowledged or not, that only the failing nodes had while the drill held back their data.";
@@ -123,6 +123,13 @@ fn remarks(r: &RunReport) -> Vec<String> {
     all.map(|why| format!("{} {} seed {}: {why}", r.scenario, r.mode, r.seed)).collect()
 }
 
+/// Returns the number of lost writes, and in parentheses those that the recovery gives up by design.
+fn lost_writes(r: &RunReport) -> String {
+    let later = r.later_writes.map(|n| format!(" (+{n} later)"));
+    let undone = r.undone_writes().map(|n| format!(" (+{n} undone)"));
+    format!("{}{}", r.rpo.writes, later.or(undone).unwrap_or_default())
+}
+
 fn runs(runs: &[&RunReport]) -> Table {
     let head = &[
         "scenario",
@@ -145,7 +152,7 @@ fn runs(runs: &[&RunReport]) -> Table {
             r.seed.to_string(),
             r.acked.to_string(),
             at_risk(r),
-            r.rpo.writes.to_string() + &r.later_writes.map(|n| format!(" (+{n} later)")).unwrap_or_default(),
+            lost_writes(r),
             lost_time(r.rpo.seconds, r.rpo.is_lower_bound),
             seconds(r.rto.first_read_s),
             seconds(r.rto.first_write_s),

@@ -1,8 +1,10 @@
 //! The end of a run: compares what was read back with the ledger, and builds the report.
 
+use std::collections::BTreeSet;
+
 use super::{ReadBackData, ScenarioRun, bounded_loss};
 use crate::Scenario;
-use crate::checker::{CheckResult, ExpectedState, FoundKeys, compare, has_lost_all, measure_loss};
+use crate::checker::{CheckResult, ExpectedState, FoundKeys, compare_except, has_lost_all, measure_loss};
 use crate::ledger::{self, LedgerContents, Reply};
 use crate::measure::{SampleKind, latency, outage_s, series};
 use crate::report::{Dataset, LedgerReport, LoadReport, RecoveryTimes, RunReport, steps};
@@ -20,7 +22,20 @@ impl ScenarioRun<'_> {
 
     /// Returns the recovery time. With load after the recovery, service is back when it is sustained.
     fn recovery_s(&self) -> Option<f64> {
-        if self.scenario == Scenario::FatFinger { self.rto.first_write_s } else { self.rto.sustained_s }
+        match self.scenario {
+            Scenario::FatFinger => self.rto.first_write_s,
+            Scenario::BadDeploy => self.repair.as_ref()?.repaired_s,
+            _ => self.rto.sustained_s,
+        }
+    }
+
+    /// Returns the name of the step that ends the recovery.
+    const fn last_step(&self) -> &'static str {
+        match self.scenario {
+            Scenario::FatFinger => "first write",
+            Scenario::BadDeploy => "undo",
+            _ => "reach the full rate",
+        }
     }
 
     /// Fails the run if a standby has lost a write that was archived.
@@ -44,11 +59,12 @@ impl ScenarioRun<'_> {
             self.rto = RecoveryTimes::worst(&self.recoveries);
         }
         let fault_us = self.faults_us.first().copied().unwrap_or(u64::MAX);
-        let compared = compare(
+        let compared = compare_except(
             &recorded.attempts,
             &self.work.reads(),
             found,
             ExpectedState { upto: *upto, epoch_before: self.epoch_before },
+            self.repair.as_ref().map_or(&BTreeSet::new(), |repair| &repair.keys_in_range),
         );
         self.check_standby(compared.first_lost_lsn);
         let bounded = bounded_loss::judge(self, &recorded.attempts, &compared);
@@ -103,7 +119,6 @@ impl ScenarioRun<'_> {
         let later = |upto| {
             recorded.attempts.iter().filter(move |a| matches!(a.reply, Reply::Acked { lsn, .. } if lsn > upto)).skip(1)
         };
-        let last_step = if self.scenario == Scenario::FatFinger { "first write" } else { "reach the full rate" };
         Ok(RunReport {
             scenario: self.scenario.as_str(),
             nodes: self.options.nodes,
@@ -121,7 +136,7 @@ impl ScenarioRun<'_> {
             worst_lag_s: self.worst_lag_s,
             outage_s: facts.outage_s,
             recovery_s: self.recovery_s(),
-            steps: steps(&self.rto.step_ends, (last_step, self.recovery_s())),
+            steps: steps(&self.rto.step_ends, (self.last_step(), self.recovery_s())),
             later_writes: read_back.upto.map(|upto| later(upto).count() as u64),
             uses_store: self.in_store.is_some(),
             faults_at_s: self.faults_us.iter().map(|us| *us as f64 / 1e6).collect(),
@@ -139,6 +154,7 @@ impl ScenarioRun<'_> {
             series: series(&self.work.samples()),
             mode: self.mode_name(),
             max_lag: self.options.max_lag.map(|bound| bound.to_string()),
+            undo: self.repair,
             rto: self.rto,
             recoveries: self.recoveries,
             timeline: self.timeline,

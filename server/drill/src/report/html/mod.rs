@@ -169,22 +169,29 @@ fn method() -> Markup {
     }
 }
 
-/// Returns the objectives beside the measurements: first the worst of all runs, then each run.
-fn objectives(runs: &[RunReport]) -> Markup {
-    let rpo_objective = |r: &RunReport| match r.objectives.allowed_loss {
+fn rpo_objective(r: &RunReport) -> String {
+    match r.objectives.allowed_loss {
         AllowedLoss::Nothing if r.later_writes.is_some() => "no loss before the mistake".to_owned(),
+        AllowedLoss::Nothing if r.undo.is_some() => "no loss outside the undone range".to_owned(),
         AllowedLoss::Nothing => "no loss".to_owned(),
         AllowedLoss::Tail => {
             let bound = r.max_lag.as_ref().map(|bound| format!(", bound {bound}")).unwrap_or_default();
             format!("{} s{bound}", r.objectives.rpo_seconds)
         }
-    };
-    let loss = |r: &RunReport| match r.rpo.writes {
-        0 => r
-            .later_writes
-            .map_or_else(|| "nothing".to_owned(), |n| format!("{} after the mistake", counted(n, "write"))),
-        _ => r.rpo.to_string(),
-    };
+    }
+}
+
+fn loss(r: &RunReport) -> String {
+    if r.rpo.writes > 0 {
+        return r.rpo.to_string();
+    }
+    let later = r.later_writes.map(|n| format!("{} after the mistake", counted(n, "write")));
+    let undone = r.undone_writes().map(|n| format!("{} in the undone range", counted(n, "good write")));
+    later.or(undone).unwrap_or_else(|| "nothing".to_owned())
+}
+
+/// Returns the objectives beside the measurements: first the worst of all runs, then each run.
+fn objectives(runs: &[RunReport]) -> Markup {
     let rto_objective = |r: &RunReport| format!("{} s", r.objectives.rto_seconds);
     let time = |r: &RunReport| {
         r.outage_s.map_or_else(
