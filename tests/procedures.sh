@@ -137,9 +137,11 @@ for n in 1 2 3; do within 60 is_renewed $n; done
 is_served db1 db2 db3
 
 step "a prefix is recovered"
-operator 'mainstay delete --prefix shop/ --yes'
+operator 'mainstay delete --prefix shop/ --yes | cut -d" " -f2 >deleted.lsn; mainstay cluster drop-history --yes'
 [ "$(request db1 order/1 -o /dev/null -w '%{http_code}' 2>/dev/null)" = 404 ]
-paste guides/recovery.md '--before user/' 's|user/|shop/|g'
+lsn=$(<deleted.lsn)
+paste guides/recovery.md '--summary' '/^\$ /!d; s/^\$ //'
+paste guides/recovery.md '--dry-run' "/^\\$ /!d; s/^\\$ //; s/--to .*/--to $((lsn - 1)) --until $lsn/"
 is_served db1 db2 db3
 
 step "all nodes are lost, except for the old data of one"

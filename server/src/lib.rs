@@ -144,7 +144,7 @@ pub enum Command {
     Watch(watch::WatchArgs),
     /// Show when and how keys were changed
     History(history::HistoryArgs),
-    /// Revert one write, or revert keys to an earlier moment
+    /// Revert one write, or the writes of a period, and keep the later ones
     Undo(undo::UndoArgs),
     /// Import records from a JSON Lines or CSV file, or from a running etcd
     Import(import::ImportArgs),

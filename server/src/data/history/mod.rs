@@ -49,9 +49,9 @@ pub struct HistoryArgs {
     #[arg(requires = "since")]
     until: Option<Moment>,
     /// Count the puts and deletes over time, and name the largest writes
-    #[arg(long, conflicts_with = "limit")]
+    #[arg(long)]
     summary: bool,
-    /// Maximum number of changes; the newest ones are shown
+    /// Maximum number of listed changes; the newest ones are shown
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     limit: u32,
     /// The notation.
