@@ -55,7 +55,7 @@ pub(super) fn print_line(
         value: difference.old.as_ref().map(|old| notation.json(&old.data)),
         present_value: difference.present.as_ref().map(|present| notation.json(&present.data)),
     };
-    Ok(json_line(out, &line)?)
+    json_line(out, &line)
 }
 
 /// The first keys of each kind.

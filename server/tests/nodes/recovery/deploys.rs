@@ -166,7 +166,7 @@ impl World {
         let before = deploy.data.clone();
 
         self.write(deploy, 10, &[Nothing, Nothing, Day, Lease, Moment, EndingLease]).await;
-        if round % 3 == 0 {
+        if round.is_multiple_of(3) {
             self.fail_over().await;
         }
         // The end of these values comes after the deploy, and must not count as a later write.
