@@ -122,6 +122,12 @@ impl RecordBuilder<'_> {
             match action {
                 _ if content.losers == LoserPlacement::Alone => {}
                 MergeAction::Store => {
+                    // A new delete of a missing key is a write, as in its own cluster. `undo` must not bring that key back.
+                    let is_new_delete = |item: &Item| item.is_tombstone() && !mine.seen.covers(item.stamp);
+                    let is_missing = local.as_ref().is_none_or(|local| local.item.is_tombstone());
+                    if is_missing && !state.joining && merged.as_ref().is_some_and(is_new_delete) {
+                        batch.delete_in(Keyspace::USER, key)?;
+                    }
                     let stored = merged.as_ref().map(fitted);
                     store_item(&mut batch, key, local.as_ref(), stored.as_deref(), now)?;
                     effects.pulled += 1;

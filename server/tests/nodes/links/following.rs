@@ -182,11 +182,13 @@ async fn a_restart_keeps_the_log_that_a_linked_cluster_has_not_read() {
 async fn undo_waits_for_the_later_writes_of_a_linked_cluster() {
     let (eu, us) = tokio::join!(Region::single("eu"), Region::single("us"));
     link(&eu, &us).await;
-    eu.client.write(Write::new().put("k/1", "good").put("k/2", "good")).await.unwrap();
-    let bad = eu.client.write(Write::new().put("k/1", "bad").put("k/2", "bad")).await.unwrap().lsn.to_string();
+    eu.client.write(Write::new().put("k/1", "good").put("k/2", "good").put("k/3", "good")).await.unwrap();
+    let bad =
+        eu.client.write(Write::new().put("k/1", "bad").put("k/2", "bad").delete("k/3")).await.unwrap().lsn.to_string();
     settle(&[&eu, &us]).await;
     cut(&[&us]).await;
-    us.client.put("k/2", "later").await.unwrap();
+    // The delete finds no key in either cluster.
+    us.client.write(Write::new().put("k/2", "later").delete("k/3")).await.unwrap();
     let undo = |timeout| eu.cluster.nodes[0].run(&["undo", "--write", &bad, "--yes", "--timeout", timeout]);
     crate::support::check_refusal(&undo("3s"), "a link that is down", 1, &["the link to us is behind"]);
     reconnect(&[&us]);
