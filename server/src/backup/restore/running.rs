@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use anyhow::Context;
 use mainstay_backup::restore::plan::ArchiveReader;
 use mainstay_backup::{Error, Repository};
 use mainstay_engine::{Lsn, TimelineId};
@@ -26,10 +27,9 @@ pub(super) async fn wait_for_archive(
     repository: &Repository,
     wanted: Option<TimelineId>,
 ) -> anyhow::Result<bool> {
-    let Ok(client) = connect::client(&GlobalArgs { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() }) else {
-        return Ok(false);
-    };
-    let answers = mainstay_status::ask(&client).await;
+    let client = connect::client(&GlobalArgs { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() })
+        .context("--before asks the running cluster for its newest write, unless you pass --no-wait")?;
+    let answers = client.status_all().await;
     let Some(Node { endpoint, timeline, lsn }) = newest_node(&answers, repository).await? else { return Ok(false) };
     if wanted.is_some_and(|wanted| wanted != timeline) {
         return Ok(false);
@@ -66,13 +66,21 @@ struct Node<'a> {
     lsn: Lsn,
 }
 
-/// Returns the node that is furthest ahead, among those whose writes belong in the repository.
+/// Returns the node that is furthest ahead, among those whose writes belong in the repository. Fails if the nodes reject this shell.
 async fn newest_node<'a>(
-    answers: &'a [mainstay_status::EndpointResponse],
+    answers: &'a [(String, mainstay_client::Result<StatusResponse>)],
     repository: &Repository,
 ) -> anyhow::Result<Option<Node<'a>>> {
     if answers.iter().all(|(_, answer)| answer.is_err()) {
-        return Ok(None);
+        let mut errors = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
+        let Some(rejection) = errors.find(|e| matches!(e.code(), "UNAUTHENTICATED" | "PERMISSION_DENIED" | "TLS"))
+        else {
+            return Ok(None);
+        };
+        let what = format!("a node is running, but does not say whether its writes are archived: {rejection}");
+        let next =
+            "pass a certificate with --tls-cert, or a token in MAINSTAY_TOKEN; --no-wait searches the archive as it is";
+        return Err(Hint { what, next: next.to_owned(), exit: Exit::Failed }.into());
     }
     let timelines = repository.timelines_by_age().await?;
     let cluster = repository.verify_owner(None).await.ok().map(|document| document.cluster.to_string());

@@ -46,15 +46,15 @@ impl StoredValue {
     }
 }
 
-/// What a mistake has done to a key, judged by the moments before and after it.
+/// What a mistake has done to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum, prost::Enumeration)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Damage {
-    /// The key existed before the mistake, and not after it
+    /// The mistake deleted the key
     Deleted = 0,
-    /// The key had another value or time to live after the mistake
+    /// The mistake gave the key another value or time to live
     Changed = 1,
-    /// The key existed only after the mistake
+    /// The mistake created the key
     Created = 2,
 }
 

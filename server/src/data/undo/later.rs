@@ -11,7 +11,7 @@ use mainstay_client::{Change, Client, History, Operation};
 use super::decide::Difference;
 use super::mistake::Mistake;
 use super::series::deletes;
-use super::spill::{Item, Place, SpillQueue};
+use super::written::WrittenRanges;
 use crate::data::past::{Past, PastWrites, is_log_gone};
 use crate::data::ranges::{is_before, range_of};
 
@@ -33,23 +33,8 @@ pub(super) struct LaterWrites<'a> {
     pub(super) lacks_log: bool,
     /// The first LSN that was not read yet.
     next: u64,
-    /// The written ranges that [`LaterWrites::mark`] has not reached. The rank of each is its end, and the payload its LSN.
-    ahead: SpillQueue,
-    /// The written ranges that contain the last marked key.
-    reached: Vec<WrittenRange>,
-}
-
-#[derive(Debug)]
-struct WrittenRange {
-    end: Vec<u8>,
-    lsn: u64,
-}
-
-impl WrittenRange {
-    /// Whether this range is at least as new and as long as another one.
-    fn replaces(&self, other: &Self) -> bool {
-        self.lsn >= other.lsn && (self.end.is_empty() || !other.end.is_empty() && self.end >= other.end)
-    }
+    /// What was written later, with its LSN.
+    written: WrittenRanges,
 }
 
 impl<'a> LaterWrites<'a> {
@@ -67,8 +52,7 @@ impl<'a> LaterWrites<'a> {
             last_part: None,
             lacks_log: false,
             next: mistake.pairs.first().map_or(u64::MAX, |pair| pair.new + 1),
-            ahead: SpillQueue::default(),
-            reached: Vec::new(),
+            written: WrittenRanges::default(),
         }
     }
 
@@ -117,8 +101,7 @@ impl<'a> LaterWrites<'a> {
             for difference in batch.iter_mut().skip(first).take_while(|difference| is_before(&difference.key, &end)) {
                 difference.is_written_later = true;
             }
-            self.ahead
-                .push(Item { place: Place { key: start, rank: end }, payload: change.lsn.to_le_bytes().into() })?;
+            self.written.add((start, end), change.lsn)?;
         }
         Ok(())
     }
@@ -126,7 +109,7 @@ impl<'a> LaterWrites<'a> {
     /// Marks the keys that were written later. The keys must ascend, also from one call to the next.
     pub(super) async fn mark(&mut self, batch: &mut [Difference]) -> anyhow::Result<()> {
         for difference in batch.iter_mut() {
-            let last_write = self.last_write_of(&difference.key)?;
+            let last_write = self.written.last_write_of(&difference.key)?;
             difference.is_written_later |= last_write > difference.until_lsn;
         }
         if self.lacks_log {
@@ -137,22 +120,7 @@ impl<'a> LaterWrites<'a> {
 
     /// Lets [`LaterWrites::mark`] begin again with the first key. It then knows only the writes that it has not seen before.
     pub(super) fn rewind(&mut self) {
-        self.reached.clear();
-    }
-
-    /// Returns the LSN of the last write that has covered a key, or 0.
-    fn last_write_of(&mut self, key: &[u8]) -> anyhow::Result<u64> {
-        self.reached.retain(|range| is_before(key, &range.end));
-        while self.ahead.first_key().is_some_and(|start| start <= key)
-            && let Some(Item { place, payload }) = self.ahead.pop()?
-        {
-            let range = WrittenRange { end: place.rank, lsn: u64::from_le_bytes(payload[..].try_into()?) };
-            if is_before(key, &range.end) && !self.reached.iter().any(|other| other.replaces(&range)) {
-                self.reached.retain(|other| !range.replaces(other));
-                self.reached.push(range);
-            }
-        }
-        Ok(self.reached.iter().map(|range| range.lsn).max().unwrap_or(0))
+        self.written.rewind();
     }
 }
 

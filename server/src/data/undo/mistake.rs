@@ -87,7 +87,7 @@ impl WriteRange {
             Err(e) => return Err(e),
             Ok(None) => {
                 let keys = if prefix.is_empty() { "" } else { " of these keys" };
-                return Err(not_found(format!("there is no write{keys} at LSN {last}")));
+                return Err(not_found(format!("there is no write{keys} at LSN {last} in the history of this cluster")));
             }
         };
         let is_series = first < last;

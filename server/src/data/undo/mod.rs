@@ -18,6 +18,7 @@ mod revert;
 mod series;
 mod spill;
 mod spool;
+mod written;
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -32,7 +33,7 @@ use tokio::time::Instant;
 use super::bulk::BulkWriter;
 use super::clock::ClusterClock;
 use super::keys::{KeySelection, KeysArgs};
-use super::past::{self, Past, PastArgs, PastKeys};
+use super::past::{self, Past, PastArgs, PastKeys, PastWrites};
 use super::put::AckLevel;
 use super::ranges::KeyRange;
 use crate::failure::{Hint, usage};
@@ -47,6 +48,7 @@ use preview::Sample;
 use report::{Source, UndoReport};
 use revert::Reverter;
 use spool::{Spool, SpoolWriter};
+use written::LastOperations;
 
 /// How far a link may be behind when the writes begin.
 const LINK_LAG_MAX: Duration = Duration::from_secs(2);
@@ -210,6 +212,7 @@ impl<'a> Undo<'a> {
         let source = if keys.is_restored() { Source::Archive } else { Source::History };
         // This removes the restored keys from the disk.
         drop(keys);
+        let mut last_operations = self.last_operations(mistake).await?;
         later.catch_up(&mut [], &[]).await?;
         let mut report =
             UndoReport { to_lsn: mistake.to_lsn(), until_lsn: mistake.until_lsn(), source, ..Default::default() };
@@ -220,7 +223,8 @@ impl<'a> Undo<'a> {
         while let Some(mut batch) = found.next_batch()? {
             later.mark(&mut batch).await?;
             let now_us = self.clock.now_us_if(batch.iter().any(Difference::has_expiry)).await?;
-            for difference in batch {
+            for mut difference in batch {
+                last_operations.correct(&mut difference)?;
                 let decision = decide(&difference, self.rules, now_us);
                 report.count_damage(&difference);
                 report.count(decision);
@@ -240,6 +244,15 @@ impl<'a> Undo<'a> {
         }
         out.flush()?;
         Ok(Plan { report, sample, differences: differences.finish()? })
+    }
+
+    /// Reads the log of a period, if `--only` treats deleted keys differently from changed ones.
+    async fn last_operations(&self, mistake: &Mistake) -> anyhow::Result<LastOperations> {
+        let only = self.rules.only;
+        if self.args.write.is_some() || only.contains(&Damage::Deleted) == only.contains(&Damage::Changed) {
+            return Ok(LastOperations::default());
+        }
+        LastOperations::of(PastWrites::new(self.past, self.prefix(), mistake.to_lsn() + 1, mistake.until_lsn())).await
     }
 
     /// Returns a warning if the write is only a part of a series of deletes.
@@ -291,7 +304,7 @@ impl<'a> Undo<'a> {
         // The download or the question may have taken long.
         let since = Instant::now().checked_sub(LINK_LAG_MAX).unwrap_or(self.started).max(self.started);
         links::catch_up(&self.past.client, since, self.global.timeout).await??;
-        if has_writes && self.args.to.is_some() {
+        if has_writes && (self.args.to.is_some() || put + deleted > revert::WRITE_KEYS as u64) {
             output::eprint(format!("if this is interrupted, {command} continues it"));
         }
         let bulk = BulkWriter::new(self.past.client.clone(), AckLevel::Committed);

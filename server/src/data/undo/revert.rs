@@ -17,7 +17,7 @@ use crate::notation::Notation;
 use crate::output;
 
 /// Maximum size of a write, in keys and in bytes.
-const WRITE_KEYS: usize = 1000;
+pub(super) const WRITE_KEYS: usize = 1000;
 const WRITE_BYTES: usize = 1 << 20;
 
 /// What a write does with a key.

@@ -206,7 +206,7 @@ fn a_prefix_is_an_argument_or_a_flag() {
         (&["export"], &forms[..]),
         (&["watch", "--from", &first, "--to", &last], &forms[..]),
         (&["history"], &forms[..2]),
-        (&["undo", "--to", &first, "--dry-run"], &forms[..2]),
+        (&["undo", "--to", &first, "--dry-run", "-o", "json"], &forms[..2]),
     ] {
         for form in forms {
             let out = ok(&node, &[command, form].concat());

@@ -112,7 +112,7 @@ fn a_read_at_a_time_before_the_history_is_not_blamed_on_an_lsn() {
     one.ok(&["put", "a", "1"]);
     one.ok(&["put", "a", "2"]);
     one.ok(&["cluster", "drop-history", "--yes"]);
-    one.fails(&["get", "a", "--at", "-1h"], 1, &["that time is older than the history", "--to-time"]);
+    one.fails(&["get", "a", "--at", "-1h"], 1, &["that time is older than the history", "has no repository"]);
 }
 
 #[test]

@@ -356,7 +356,7 @@ async fn a_delete_in_parts_is_reverted_whole_or_not_reported_as_done() {
     client.delete("user/05000/name").await.unwrap();
     let all = advice(&deleted);
     let all = site.node.run(&[&all.iter().map(String::as_str).collect::<Vec<_>>()[..], &["--yes"]].concat());
-    assert_eq!((all.status.code(), said(&all).lines().count()), (Some(3), 1), "{}", said(&all));
+    assert_eq!((all.status.code(), said(&all).matches("meanwhile").count()), (Some(3), 1), "{}", said(&all));
     let found = read_jsonl(&succeed(&["export", "user/", "--endpoints", &site.node.client]));
     assert_eq!((found.len(), found.get("user/05000/name")), (USERS - 1 + added, None));
 }

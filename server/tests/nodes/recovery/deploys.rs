@@ -59,6 +59,8 @@ struct Deploy {
     data: Data,
     /// The keys that were put or deleted since this was last cleared.
     written: BTreeSet<String>,
+    /// The keys whose last write was a delete. Others may be gone, too, because they have expired.
+    deleted: BTreeSet<String>,
     writes: u64,
 }
 
@@ -98,6 +100,7 @@ impl World {
             }
             deploy.data.insert(key.clone(), (value, *life));
             deploy.written.insert(key.clone());
+            deploy.deleted.remove(key);
         }
         let written = self.client.write(write).await.unwrap();
         println!("LSN {}: put {keys:?}", written.lsn);
@@ -123,7 +126,8 @@ impl World {
         let keys = TENANTS.iter().flat_map(|tenant| KEYS.map(|key| format!("{tenant}{key}")));
         for key in keys.filter(|key| if is_prefix { key.starts_with(start) } else { key == start }) {
             deploy.data.remove(&key);
-            deploy.written.insert(key);
+            deploy.written.insert(key.clone());
+            deploy.deleted.insert(key);
         }
     }
 
@@ -157,7 +161,14 @@ impl World {
     async fn deploy(&mut self, round: u32) -> Repair {
         use Life::{Day, EndingLease, Lease, Moment, Nothing};
         let ending_lease = Some(self.client.lease(DAY).await.unwrap());
-        let deploy = &mut Deploy { round, ending_lease, data: Data::new(), written: BTreeSet::new(), writes: 0 };
+        let deploy = &mut Deploy {
+            round,
+            ending_lease,
+            data: Data::new(),
+            written: BTreeSet::new(),
+            deleted: BTreeSet::new(),
+            writes: 0,
+        };
         let all = TENANTS.iter().flat_map(|tenant| KEYS.map(|key| format!("{tenant}{key}")));
         let good: Vec<_> = all.filter(|_| self.rng.below(4) > 0).map(|key| (key, Nothing)).collect();
         self.put(deploy, &good).await;
@@ -166,12 +177,16 @@ impl World {
         let before = deploy.data.clone();
 
         self.write(deploy, 10, &[Nothing, Nothing, Day, Lease, Moment, EndingLease]).await;
+        // This key is gone when the deploy ends, although no write has deleted it.
+        let short = self.put(deploy, &[("shop/a/1".to_owned(), Moment)]).await;
+        self.until_expired(deploy, &short).await;
         if round.is_multiple_of(3) {
             self.fail_over().await;
         }
         // The end of these values comes after the deploy, and must not count as a later write.
         let until = self.put(deploy, &[("shop/c".to_owned(), Moment), ("shop/d".to_owned(), EndingLease)]).await;
         let after = deploy.data.clone();
+        let deleted = deploy.deleted.clone();
         self.until_expired(deploy, &until).await;
 
         deploy.written.clear();
@@ -182,7 +197,8 @@ impl World {
         self.client.revoke(deploy.ending_lease.take().unwrap()).await.unwrap();
         deploy.data.retain(|_, (_, life)| *life != EndingLease);
 
-        let only = self.pick(&["deleted,changed,created", "deleted,changed,created", "changed,created", "deleted"]);
+        let only =
+            ["deleted,changed,created", "changed,created", "deleted,changed,created", "deleted"][round as usize % 4];
         let moment =
             |write: &Written| self.pick(&[&write.lsn.to_string(), &format!("@{}", write.commit_ts_us)]).clone();
         let flags = ["--to", &moment(&to), "--until", &moment(&until), "--only", only].map(str::to_owned).into();
@@ -190,7 +206,7 @@ impl World {
         for key in KEYS.map(|key| format!("shop/{key}")) {
             let kind = match (before.get(&key), after.get(&key)) {
                 (old, wrong) if old == wrong => continue,
-                (_, None) => "deleted",
+                (_, None) if deleted.contains(&key) => "deleted",
                 (None, _) => "created",
                 _ => "changed",
             };

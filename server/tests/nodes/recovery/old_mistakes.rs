@@ -152,6 +152,8 @@ async fn a_user_reads_only_its_own_keys_in_the_archive() {
             "{args:?}: {out:?}"
         );
     }
+    let before = run("", &["restore", "--repository", &scratch.bucket(), "--before=app/1", "--prefix=app/"]);
+    check_refusal(&before, "a node that rejects the shell", 1, &["a node is running", "MAINSTAY_TOKEN", "--no-wait"]);
     let out = run(&token, &["undo", "--write", &bad, "--prefix=app/", "--yes"]);
     assert!(out.status.success() && said(&out).contains("this command reads"), "{out:?}");
     assert_eq!(run(ADMIN, &["scan"]).stdout, b"app/1\tmine\n");

@@ -167,7 +167,9 @@ async fn a_range_delete_is_one_line_and_one_event_and_can_be_reverted_alone() {
     client.put(key(1), "good").await.unwrap();
     let out = node.run(&["undo", "--write", &lsn.to_string(), "--yes"]);
     let said = String::from_utf8(out.stderr).unwrap();
-    let listed: Vec<_> = said.lines().filter_map(|line| line.split(' ').next()).collect();
+    let (command, names) = said.split_once('\n').unwrap();
+    assert!(command.contains(&format!("`mainstay undo --write {lsn} --yes")), "{said}");
+    let listed: Vec<_> = names.lines().filter_map(|line| line.split(' ').next()).collect();
     assert_eq!((out.status.code(), listed), (Some(3), vec!["a/0000", "a/0001"]), "{said}");
     let found = crate::support::read_jsonl(&succeed(&["export", "--endpoints", &node.client]));
     let values =
