@@ -59,7 +59,8 @@ fn check_page(path: &Path, report: &serde_json::Value, printed: &str) {
     }
     let has_lost = |run: &serde_json::Value| run["reasons"].to_string().contains(" lost; none may be");
     if runs.iter().any(has_lost) {
-        assert!(page.contains("objective no loss: <span class=\"missed\">"), "{page}");
+        let scope = if runs[0]["scenario"] == "bad-deploy" { " outside the undone range" } else { "" };
+        assert!(page.contains(&format!("objective no loss{scope}: <span class=\"missed\">")), "{page}");
     } else if report["verdict"] == "pass" && !runs.is_empty() {
         assert_eq!(page.matches("<span class=\"met\">").count(), 2, "{page}");
     }

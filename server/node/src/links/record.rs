@@ -108,8 +108,8 @@ impl RecordBuilder<'_> {
                 is_replaced: *is_replaced,
             };
             let [my_times, their_times] = [&my_seen, their_seen].map(|s| (s.writes.of(key), s.removed.of(key)));
-            let mine =
-                KeyState { item: local.as_ref().map(|local| &local.item), seen: &my_times.0, removed: &my_times.1 };
+            let my_item = local.as_ref().map(|local| &local.item);
+            let mine = KeyState { item: my_item, seen: &my_times.0, removed: &my_times.1 };
             let theirs = KeyState { item: item.as_ref(), seen: &their_times.0, removed: &their_times.1 };
             let Some(decision) = decide(now.0, &mine, &theirs, facts) else { continue };
             let MergeDecision { merged, losers, action, must_send_back } = decision;
@@ -122,12 +122,7 @@ impl RecordBuilder<'_> {
             match action {
                 _ if content.losers == LoserPlacement::Alone => {}
                 MergeAction::Store => {
-                    // A new delete of a missing key is a write, as in its own cluster. `undo` must not bring that key back.
-                    let is_new_delete = |item: &Item| item.is_tombstone() && !mine.seen.covers(item.stamp);
-                    let is_missing = local.as_ref().is_none_or(|local| local.item.is_tombstone());
-                    if is_missing && !state.joining && merged.as_ref().is_some_and(is_new_delete) {
-                        batch.delete_in(Keyspace::USER, key)?;
-                    }
+                    delete_missing_key(&mut batch, key, &mine, merged.as_ref().filter(|_| !state.joining))?;
                     let stored = merged.as_ref().map(fitted);
                     store_item(&mut batch, key, local.as_ref(), stored.as_deref(), now)?;
                     effects.pulled += 1;
@@ -157,11 +152,21 @@ impl RecordBuilder<'_> {
             self.link.put(&mut batch)?;
         }
         if content.is_last {
-            let position =
-                LinkPosition { unchanged, ..stored::after_pull(content.at, self.has_pulled || effects.pulled > 0) };
-            stored::put(&mut batch, &self.link.key(SystemKey::LinkPosition), &position)?;
+            self.put_position(&mut batch, content.at, unchanged, &effects)?;
         }
         Ok(Some((batch, effects, has_changed)))
+    }
+
+    /// Stores the position after a message. `unchanged` says that each key has the state that the other cluster has sent.
+    fn put_position(
+        &self,
+        batch: &mut Batch,
+        at: &LinkPosition,
+        unchanged: bool,
+        effects: &PullStats,
+    ) -> Result<(), Error> {
+        let position = LinkPosition { unchanged, ..stored::after_pull(at, self.has_pulled || effects.pulled > 0) };
+        stored::put(batch, &self.link.key(SystemKey::LinkPosition), &position)
     }
 
     /// Returns the name of the cluster with an origin, or nothing if it is unknown.
@@ -189,6 +194,21 @@ fn fitted(item: &Item) -> Cow<'_, Item> {
         }
         _ => Cow::Borrowed(item),
     }
+}
+
+/// Adds the delete of a key that is missing here, if another cluster has just deleted it. The log of that cluster has this delete too,
+/// and `undo` must not bring the key back.
+fn delete_missing_key(
+    batch: &mut Batch,
+    key: &[u8],
+    mine: &KeyState<'_, PutContent>,
+    merged: Option<&Item>,
+) -> Result<(), Error> {
+    let is_new_delete = merged.is_some_and(|item| item.is_tombstone() && !mine.seen.covers(item.stamp));
+    if is_new_delete && mine.item.is_none_or(Item::is_tombstone) {
+        batch.delete_in(Keyspace::USER, key)?;
+    }
+    Ok(())
 }
 
 /// Puts the state of a key into the log without changing the key.

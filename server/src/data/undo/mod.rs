@@ -62,7 +62,7 @@ Examples:
   lsn=$(mainstay delete --prefix user/ --yes | cut -d' ' -f2)
   mainstay undo --write $lsn --yes                             # Ada is back, and later writes stay
   mainstay undo --prefix user/ --to \"5 minutes ago\" --dry-run  # show what reverting all later writes would change
-  mainstay undo --prefix user/ --to $((lsn - 1)) --until $lsn --only changed,created --dry-run
+  mainstay undo --prefix user/ --to \"2 hours ago\" --until $lsn --only changed,created --dry-run
 
 Exit code 3 if a key was left as it is, because a later write has put or deleted it; if the write is only a part of
 a series of deletes; or if a moment is in the future.

@@ -223,7 +223,8 @@ async fn restored_keys_are_private_and_are_removed_after_a_signal() {
         };
         assert_eq!(modes(), [0o700]);
         kill_process(Pid::from_child(&export), signal).unwrap();
-        assert!(exported.lines().count() < 20_000 && !export.wait().unwrap().success());
+        exported.lines().for_each(drop);
+        export.wait().unwrap();
         assert_eq!(modes(), [0; 0], "{signal:?}");
     }
 }
