@@ -11,7 +11,7 @@ use mainstay_client::{Client, Lease, Write, Written};
 use mainstay_engine::rng::{Rng, SeededRng};
 use serde_json::Value;
 
-use crate::support::{Cluster, Scratch, is_full, mainstay, succeed, until};
+use crate::support::{Cluster, Scratch, is_full, mainstay, read_jsonl, succeed, until};
 
 const COPIES: [&str; 2] = ["early", "later"];
 const TENANTS: [&str; 3] = ["blog/", "shop/", "shop2/"];
@@ -87,7 +87,10 @@ impl World {
         let mut write = Write::new();
         for (key, life) in keys {
             // Two equal values with a time to live would differ by a time that the map does not know.
-            let value = if *life == Life::Nothing { self.pick(&[0, 1]) } else { 1 + deploy.writes }.to_string();
+            let value = match life {
+                Life::Nothing => self.pick(&["x", "y"]).to_owned(),
+                _ => format!("{life:?} {}", deploy.writes),
+            };
             for copy in COPIES {
                 let (key, value) = (format!("{copy}/{}/{key}", deploy.round), &*value);
                 write = match life {
@@ -242,7 +245,12 @@ impl World {
         };
         let key = format!("{prefix}a/1");
         let got = self.run(&["get", &key, "--at", &repair.to.lsn.to_string()]);
-        commands.into_iter().map(print).chain([format!("{:?} {:?}", got.status, got.stdout)]).collect()
+        let [exported, summary, table, listed, preview] = commands.map(print);
+        let without_single_deletes =
+            table.lines().filter(|line| !line.contains("\tdelete\t") || line.ends_with(" keys"));
+        let listed = without_optional_deletes(&exported, &listed);
+        let got = format!("{:?} {:?}", got.status, got.stdout);
+        vec![exported, summary, without_single_deletes.collect(), listed, preview, got]
     }
 
     /// Repairs one copy, and checks the result. Returns the report.
@@ -272,6 +280,20 @@ impl World {
         assert_eq!(found, repair.expected, "{root} {flags:?}: {said}");
         serde_json::from_slice(&out.stdout).unwrap()
     }
+}
+
+/// A compaction may remove the delete of a key that was missing or had expired, so the cluster's history need not list it.
+fn without_optional_deletes(exported: &str, listed: &str) -> String {
+    let mut live: BTreeSet<_> = read_jsonl(exported).into_keys().collect();
+    let is_required = |line: &&str| {
+        let change: Value = serde_json::from_str(line).unwrap();
+        let key = change["key"].as_str().unwrap();
+        let was_live = live.remove(key);
+        let Some(value) = change["value"].as_str() else { return was_live };
+        live.extend((!value.starts_with("Moment")).then(|| key.to_owned()));
+        true
+    };
+    listed.lines().filter(is_required).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
