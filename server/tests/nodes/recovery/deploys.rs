@@ -73,6 +73,14 @@ struct Repair {
     kept: BTreeSet<String>,
 }
 
+/// What the commands that only read have printed.
+struct Answers {
+    /// What must be the same from the history and from the archive.
+    exact: Vec<String>,
+    /// All lines of the listings. The archive must have each line of the history.
+    listed: BTreeSet<String>,
+}
+
 impl World {
     fn pick<T: Copy>(&self, all: &[T]) -> T {
         all[self.rng.below(all.len() as u64) as usize]
@@ -227,7 +235,7 @@ impl World {
     }
 
     /// Returns what the commands that only read say about the past of the later copy.
-    fn look(&self, repair: &Repair) -> Vec<String> {
+    fn look(&self, repair: &Repair) -> Answers {
         let prefix = format!("later/{}/shop/", repair.round);
         let time = format!("@{}", repair.to.commit_ts_us);
         let flags: Vec<_> = repair.flags.iter().map(String::as_str).collect();
@@ -248,9 +256,12 @@ impl World {
         let [exported, summary, table, listed, preview] = commands.map(print);
         let without_single_deletes =
             table.lines().filter(|line| !line.contains("\tdelete\t") || line.ends_with(" keys"));
-        let listed = without_optional_deletes(&exported, &listed);
+        let required = without_optional_deletes(&exported, &listed);
         let got = format!("{:?} {:?}", got.status, got.stdout);
-        vec![exported, summary, without_single_deletes.collect(), listed, preview, got]
+        Answers {
+            exact: vec![exported, summary, without_single_deletes.collect(), required, preview, got],
+            listed: table.lines().chain(listed.lines()).map(str::to_owned).collect(),
+        }
     }
 
     /// Repairs one copy, and checks the result. Returns the report.
@@ -313,9 +324,12 @@ async fn a_bad_deploy_is_undone_exactly_at_any_age() {
     }
     forget(&world.client, &world.cluster.endpoint_list()).await;
     for (looks, mut report, repair) in early {
-        for (from_history, from_archive) in looks.iter().zip(world.look(&repair)) {
-            assert_eq!(*from_history, from_archive, "round {}", repair.round);
+        let archived = world.look(&repair);
+        for (from_history, from_archive) in looks.exact.iter().zip(&archived.exact) {
+            assert_eq!(from_history, from_archive, "round {}", repair.round);
         }
+        let missing: Vec<_> = looks.listed.difference(&archived.listed).collect();
+        assert!(missing.is_empty(), "in round {}, the archive does not list {missing:?}", repair.round);
         let later = world.repair(&repair, "later");
         assert_eq!([&report["source"], &later["source"]], ["history", "archive"]);
         for differs in ["source", "lsn"] {
