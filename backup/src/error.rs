@@ -351,10 +351,7 @@ pub enum Error {
         start: Lsn,
     },
     /// The cluster continues on a timeline that a standby does not follow.
-    #[error(
-        "the cluster may continue on timeline {newer}, and this standby follows timeline {timeline}; to follow the new one, \
-         start the standby with an empty data directory"
-    )]
+    #[error("the cluster may continue on timeline {newer}, and this standby follows timeline {timeline}")]
     Superseded {
         /// The timeline that the standby follows.
         timeline: TimelineId,

@@ -246,6 +246,17 @@ impl Client {
         self.promote_with(endpoint, PromoteRequest { exercise: true, ..PromoteRequest::default() }).await
     }
 
+    /// Makes a standby follow the newest timeline in its repository, and returns that timeline. If it is another one, the standby
+    /// sets its data aside, and restarts.
+    ///
+    /// # Errors
+    /// `REFUSED` if the standby cannot restore that timeline. `BAD_REQUEST` if the node is not a standby.
+    pub async fn follow_successor(&self, endpoint: &str) -> Result<String> {
+        let request = mainstay_proto::v1::FollowSuccessorRequest {};
+        let call = |a: Attempt| async move { a.admin().follow_successor(a.request(request)).await };
+        Ok(self.at(endpoint, true, self.end(), call).await?.into_inner().timeline)
+    }
+
     /// Sends any request for a promotion.
     ///
     /// # Errors

@@ -23,6 +23,14 @@ pub const SCRATCH_DIR: &str = "seeds";
 pub(crate) const CREATING: &str = "CREATING";
 /// Names that do not count as data: a directory that some file systems create, and the remains of a failed first start.
 pub const NOT_DATA: &[&str] = &["lost+found", NODE_LOCK, "LOCK", "PROMISE.tmp", "audit.jsonl"];
+/// Begins the name of a directory with old data that a node has set aside. The time in microseconds follows.
+pub const REPLACED: &str = "replaced-";
+
+/// Whether a name in a data directory belongs to neither a store nor a stranger, so that a new store may be created beside it.
+#[must_use]
+pub fn is_left_over(name: &str) -> bool {
+    NOT_DATA.contains(&name) || name.strip_prefix(REPLACED).is_some_and(|time| time.parse::<u64>().is_ok())
+}
 
 pub(crate) fn lock(env: &Env, dir: &Path, name: &str) -> Result<Box<dyn LockGuard>> {
     let path = dir.join(name);

@@ -30,10 +30,10 @@ pub struct SettingsRecord {
     /// The keys of the retention policies in `values` that the primary lacks, and so does not apply.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub unapplied: BTreeSet<String>,
-    /// The arguments of `cluster mode` that give the mode of the cluster. It is stored only so that a restore can name it.
+    /// The arguments of `cluster mode` that give the mode of the cluster. A restored cluster returns to it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mode: String,
-    /// The zones in which the primary should run. They are stored only so that a restore can name them.
+    /// The zones in which the primary should run. A restored cluster prefers them, too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub preferred_zones: Vec<String>,
     /// The time of the cluster at which it has moved to this repository from another one, in microseconds since the Unix epoch.

@@ -19,6 +19,7 @@ use crate::catalog::{PARALLEL_READS, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ListingScope, ObjectName};
 use crate::owner::ExpectedWrites;
+use crate::owner::succession::OperatorDecision;
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::spelling::{number, text, text_option};
 use crate::repository::{Repository, create_document, read_document};
@@ -183,9 +184,18 @@ pub struct Recovery {
     /// Which archived writes the operator meant to keep. The repository does not get this, because release 0.6.0 would reject it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keeps: Option<ExpectedWrites>,
-    /// The base backup of an instant restore. It is not stored in the repository.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "text_option")]
-    pub instant_base: Option<Ulid>,
+    /// The restored base backup, whose tables empty nodes may read in the repository. Only nodes store this field and the next ones.
+    #[serde(default, rename = "instant_base", skip_serializing_if = "Option::is_none", with = "text_option")]
+    pub restored_base: Option<Ulid>,
+    /// Whether the operator has said at the restore that the old cluster is gone.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub takes_over: bool,
+    /// The arguments of `cluster mode` for the mode of the old cluster, to which the new one returns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub old_mode: Option<String>,
+    /// The zones that the old cluster preferred for its primary.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub old_preferred_zones: Vec<String>,
 }
 
 /// An achieved RPO or RTO in milliseconds.
@@ -252,7 +262,24 @@ impl Recovery {
     /// Returns the record without what only nodes know.
     #[must_use]
     pub fn into_archived(self) -> Self {
-        Self { keeps: None, instant_base: None, ..self }
+        Self {
+            keeps: None,
+            restored_base: None,
+            takes_over: false,
+            old_mode: None,
+            old_preferred_zones: Vec::new(),
+            ..self
+        }
+    }
+
+    /// What the operator has said about the old cluster when the recovery began.
+    #[must_use]
+    pub const fn decision(&self) -> OperatorDecision {
+        match self.method {
+            RecoveryMethod::Standby | RecoveryMethod::Promotion => OperatorDecision::Promoted,
+            RecoveryMethod::Restore if self.takes_over => OperatorDecision::AtRestore,
+            RecoveryMethod::Restore => OperatorDecision::None,
+        }
     }
 
     /// Returns the record with the times of the whole outage, which began before its first attempt.

@@ -61,10 +61,10 @@ pub enum WriterRole {
 pub struct WriterLineage {
     /// The timeline that the writer's timeline continues.
     pub parent: TimelineId,
-    /// When the timeline began, in microseconds since the Unix epoch by the clock of this machine.
+    /// When the timeline began, in microseconds since the Unix epoch.
     pub began_us: u64,
-    /// Whether an operator has begun the timeline with a promotion, on whichever node.
-    pub is_promoted: bool,
+    /// What the operator has decided when the timeline began, on whichever node.
+    pub decision: OperatorDecision,
     /// The fence of the database that had already closed when the restore read the repository.
     pub closed_fence: Option<u64>,
     /// The fork of the timeline, then those of its ancestors. The first one whose parent is in the repository counts.
@@ -455,7 +455,7 @@ impl Claimant {
         let may_return = writer.decision == OperatorDecision::None && !is_closed;
         let write = self.silence.last_write(&self.repository, last, lineage, may_return, observed.began).await?;
         // An idle database uploads no log when it closes, but it has outlived the restore all the same.
-        let is_undecided = has_closed_since && writer.decision == OperatorDecision::None;
+        let is_undecided = has_closed_since && !writer.decision.covers_later_writes();
         Ok(write.map(|write| LastWrite { is_after_restore: write.is_after_restore || is_undecided, ..write }))
     }
 

@@ -43,16 +43,26 @@ pub enum RepositoryState {
     Answered(Option<LastWrite>),
 }
 
-/// What the operator has said about the old cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// What the operator has said about the old cluster. A later variant decides more.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OperatorDecision {
     /// The operator has said nothing.
     #[default]
     None,
+    /// The operator has said at the restore that the old cluster is gone. A later write of that cluster disproves it.
+    AtRestore,
     /// A setting says that the old cluster is gone. A trial may copy it, so it counts only if the repository answers.
     TakeOver,
     /// The operator has promoted this very node, and accepted a loss.
     Promoted,
+}
+
+impl OperatorDecision {
+    /// Whether the decision also holds for an old cluster that has outlived the restore.
+    #[must_use]
+    pub const fn covers_later_writes(self) -> bool {
+        matches!(self, Self::TakeOver | Self::Promoted)
+    }
 }
 
 /// Everything that decides whether restored data succeeds the old cluster.
@@ -101,11 +111,11 @@ pub fn judge(SuccessionFacts { repository, copy, decision }: SuccessionFacts) ->
         RepositoryState::Answered(write) => write,
     };
     let wait = |write: LastWrite| match decision {
-        OperatorDecision::None if write.is_after_restore => Some(WaitReason::Decision(write.timeline)),
+        _ if write.is_after_restore && !decision.covers_later_writes() => Some(WaitReason::Decision(write.timeline)),
         _ if write.quiet >= scaled(QUIET_TIME) => None,
         _ if write.is_after_restore => Some(WaitReason::Stop(write.timeline)),
         OperatorDecision::None => Some(WaitReason::Quiet(write.timeline)),
-        OperatorDecision::TakeOver | OperatorDecision::Promoted => None,
+        OperatorDecision::AtRestore | OperatorDecision::TakeOver | OperatorDecision::Promoted => None,
     };
     first
         .into_iter()
@@ -151,6 +161,10 @@ mod tests {
             let decisions = [OperatorDecision::None, OperatorDecision::TakeOver, OperatorDecision::Promoted];
             let judged = decisions.map(|decision| judge(SuccessionFacts { repository, copy, decision }));
             assert_eq!(judged, expected, "{repository:?}, copy {copy:?}");
+            // A decision at the restore counts like the setting, until the old cluster writes again.
+            let [undecided, with_setting, _] = expected;
+            let at_restore = judge(SuccessionFacts { repository, copy, decision: OperatorDecision::AtRestore });
+            assert_eq!(at_restore, if undecided == decision { decision } else { with_setting });
         }
     }
 }

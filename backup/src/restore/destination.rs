@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use mainstay_engine::directory::{NODE_LOCK, NOT_DATA, RESTORING, SCRATCH_DIR};
+use mainstay_engine::directory::{NODE_LOCK, RESTORING, SCRATCH_DIR, is_left_over};
 use mainstay_engine::fs::{Fs, LockGuard, OpenMode, read_file, write_atomic};
 
 use crate::catalog::base::table_path;
@@ -166,7 +166,7 @@ fn clear(fs: &dyn Fs, dir: &Path) -> Result<()> {
 
 fn data_in(fs: &dyn Fs, dir: &Path) -> Result<Vec<String>> {
     let mut names = fs.list(dir).map_err(Error::io("list", dir))?;
-    names.retain(|n| !NOT_DATA.contains(&n.as_str()));
+    names.retain(|n| !is_left_over(n));
     Ok(names)
 }
 

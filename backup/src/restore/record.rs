@@ -33,7 +33,7 @@ impl Recovery {
             last_sign_us: restored.ts.0,
             ended_us,
             closed_fence: plan.closed_fence,
-            instant_base: (restored.remote_bytes > 0).then_some(plan.base.id),
+            restored_base: (!plan.base.tables.is_empty()).then_some(plan.base.id),
             ..Self::default()
         }
     }

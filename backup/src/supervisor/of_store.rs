@@ -14,8 +14,9 @@ use crate::catalog::base::BaseInfo;
 use crate::catalog::timeline::{TimelineCause, TimelineOrigin};
 use crate::error::{Error, Result};
 use crate::evidence::recovery;
-use crate::evidence::recovery::Recovery;
+use crate::evidence::recovery::{Recovery, RecoveryMethod};
 use crate::owner::compare::compare_log;
+use crate::owner::succession::OperatorDecision;
 use crate::owner::{ExpectedWrites, ForkPoint, WriterLineage};
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
@@ -37,11 +38,13 @@ pub async fn lineage(store: &Arc<Store>) -> Option<WriterLineage> {
         let before = |fork: &ForkPoint| {
             of(fork.parent).map(|r| ForkPoint { parent: r.parent, lsn: r.kept_lsn, keeps: r.keeps() })
         };
+        // Commit timestamps continue those of the cluster, so they do not say when the timeline began. A node that has joined
+        // got its identity after the restore, and must still notice what the old cluster has written in between.
+        let restored_us = own.filter(|record| record.method == RecoveryMethod::Restore).map(|record| record.ended_us);
         WriterLineage {
             parent: start.parent,
-            // Commit timestamps continue those of the cluster, so they do not say when this store began the timeline.
-            began_us: identity_written_us(&store),
-            is_promoted: own.is_some_and(|record| record.method != recovery::RecoveryMethod::Restore),
+            began_us: identity_written_us(&store).min(restored_us.unwrap_or(u64::MAX)),
+            decision: own.map_or(OperatorDecision::None, Recovery::decision),
             closed_fence: own.and_then(|record| record.closed_fence),
             forks: std::iter::successors(Some(first), before).take(records.len() + 1).collect(),
         }

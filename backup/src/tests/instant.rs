@@ -76,7 +76,7 @@ impl Restored {
             assert_eq!(address, "memory://test");
             Ok(repository(&self.bucket))
         };
-        RemoteTables::open_with(&Env::real(), &self.dir(), connect).unwrap().expect("all tables are local")
+        RemoteTables::open(&Env::real(), &self.dir(), connect).unwrap().expect("all tables are local")
     }
 
     fn open(&self, remote: &RemoteTables) -> Store {
@@ -329,7 +329,7 @@ async fn only_a_node_whose_fetching_fails_for_seconds_is_stalled() {
     let restored = Restored::new().await;
     let clock = SimClock::new(CommitTs(1));
     let env = Env { clock: clock.clone(), ..Env::real() };
-    let remote = RemoteTables::open_with(&env, &restored.dir(), |_| Ok(repository(&restored.bucket))).unwrap().unwrap();
+    let remote = RemoteTables::open(&env, &restored.dir(), |_| Ok(repository(&restored.bucket))).unwrap().unwrap();
     clock.advance(Duration::from_secs(3600));
     assert!(!remote.is_stalled(), "it is only slow");
     let name = names(&restored.bucket, "sst").await.pop().unwrap();

@@ -48,7 +48,7 @@ async fn interrupt(store: &Arc<FaultStore>, plan: &RestorePlan, dir: &Path, inst
 
 /// Checks that a restored store has the content of `history` up to `lsn`.
 fn check(store: &Arc<FaultStore>, dir: &Path, history: &History, lsn: u64) {
-    let remote = RemoteTables::open_with(&Env::real(), dir, |_| Ok(repository(store))).unwrap();
+    let remote = RemoteTables::open(&Env::real(), dir, |_| Ok(repository(store))).unwrap();
     let env = remote.map_or_else(Env::real, |remote| Env { fs: Arc::new(remote), ..Env::real() });
     let data = Store::open(env, dir, &Options::tiny()).unwrap();
     let expected = history.content(Lsn(lsn));

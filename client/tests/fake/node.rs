@@ -351,6 +351,13 @@ impl Admin for FakeApi {
         Err(Status::unimplemented(""))
     }
 
+    async fn follow_successor(
+        &self,
+        _: Request<v1::FollowSuccessorRequest>,
+    ) -> Result<Response<v1::FollowSuccessorResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn correct_time(
         &self,
         _: Request<v1::CorrectTimeRequest>,

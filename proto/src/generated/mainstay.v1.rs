@@ -3257,7 +3257,7 @@ pub struct StatusResponse {
     /// What endangers the backups of this node, although they work now: a key that was replaced, or the options of a mount.
     #[prost(string, repeated, tag = "43")]
     pub backup_warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// On a primary: the mode that a promotion has lowered, and that returns with the nodes, such as "sync --min-in-sync 2".
+    /// On a primary: the mode from before a promotion or a restore, which returns with the nodes, such as "sync --min-in-sync 2".
     #[prost(string, tag = "44")]
     pub awaited_mode: ::prost::alloc::string::String,
     /// The settings of this node that the cluster does not follow, such as "replication.min_in_sync=2".
@@ -3266,6 +3266,12 @@ pub struct StatusResponse {
     /// The data was restored, and neither the repository nor an operator has said that it replaces the old cluster.
     #[prost(bool, tag = "46")]
     pub may_be_test_restore: bool,
+    /// Whether `awaited_mode` is the mode of the cluster that this one was restored from.
+    #[prost(bool, tag = "47")]
+    pub awaits_restored_mode: bool,
+    /// On a primary: the zones that the cluster preferred before a restore, and will prefer again once they have a voter.
+    #[prost(string, repeated, tag = "48")]
+    pub awaited_zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UsersStatus {
@@ -3307,6 +3313,14 @@ pub struct DropHistoryResponse {
     /// The oldest LSN that stays readable.
     #[prost(uint64, tag = "1")]
     pub lsn: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowSuccessorRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowSuccessorResponse {
+    /// The timeline that the standby follows from now on.
+    #[prost(string, tag = "1")]
+    pub timeline: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TurnOffBackupsRequest {}
@@ -3433,6 +3447,9 @@ pub struct StandbyStatus {
     /// The longest such time while the cluster runs. Absent if its release writes nothing while it is idle.
     #[prost(uint64, optional, tag = "6")]
     pub silent_max_ms: ::core::option::Option<u64>,
+    /// Whether `last_error` says that the cluster continues on a new timeline.
+    #[prost(bool, tag = "7")]
+    pub is_superseded: bool,
 }
 /// Tables that the node has not fetched yet. Until then, it needs the repository.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4261,6 +4278,31 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "Promote"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes a standby follow the newest timeline in its repository. If that is another one, the node sets its data aside, and restarts.
+        pub async fn follow_successor(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FollowSuccessorRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FollowSuccessorResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/FollowSuccessor",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "FollowSuccessor"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Hands over from the primary to another node, without loss.
         pub async fn switch_over(
             &mut self,
@@ -4662,6 +4704,14 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::PromoteRequest>,
         ) -> std::result::Result<tonic::Response<super::PromoteResponse>, tonic::Status>;
+        /// Makes a standby follow the newest timeline in its repository. If that is another one, the node sets its data aside, and restarts.
+        async fn follow_successor(
+            &self,
+            request: tonic::Request<super::FollowSuccessorRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FollowSuccessorResponse>,
+            tonic::Status,
+        >;
         /// Hands over from the primary to another node, without loss.
         async fn switch_over(
             &self,
@@ -4952,6 +5002,51 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PromoteSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mainstay.v1.Admin/FollowSuccessor" => {
+                    #[allow(non_camel_case_types)]
+                    struct FollowSuccessorSvc<T: Admin>(pub Arc<T>);
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::FollowSuccessorRequest>
+                    for FollowSuccessorSvc<T> {
+                        type Response = super::FollowSuccessorResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FollowSuccessorRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::follow_successor(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FollowSuccessorSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

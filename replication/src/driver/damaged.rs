@@ -5,10 +5,11 @@
 
 use std::path::Path;
 
+use mainstay_engine::directory::REPLACED;
 use mainstay_engine::{Env, Error, Result};
 
 use super::promise_file::PromiseFile;
-use super::staged_transfer::{REPLACED, StagedTransfer};
+use super::staged_transfer::StagedTransfer;
 use crate::core::Promise;
 
 /// Maximum number of directories with old data. A disk that damages every transfer must not fill up with them.

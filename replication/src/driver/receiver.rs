@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mainstay_engine::directory::REPLACED;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Position};
@@ -15,7 +16,7 @@ use tokio::sync::{OwnedMutexGuard, mpsc};
 
 use super::checkpoint::{CANNOT_FETCH, FetchResult, peer_error};
 use super::incoming_tables::{IncomingTables, SyncRequest, TableDigest, TableWriter};
-use super::staged_transfer::{INCOMING, REPLACED};
+use super::staged_transfer::INCOMING;
 use super::transport::{CheckpointPart, REQUEST_TABLES_MAX, TransportError};
 use super::{Driver, SlowPhase};
 

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use mainstay_engine::codec::Cursor;
-use mainstay_engine::directory::clear;
+use mainstay_engine::directory::{REPLACED, clear};
 use mainstay_engine::fs::{create_dir_synced, write_atomic};
 use mainstay_engine::store::{Store, final_if_sync};
 use mainstay_engine::{CommitTs, Env, Error, Lsn, Result};
@@ -21,8 +21,6 @@ const CLEARED: &str = "CLEARED";
 const OLD: &str = "old";
 /// Written last: the transfer is complete. Contains the catch-up LSN, and whether the old data must be kept.
 const COMPLETE: &str = "COMPLETE";
-/// Begins the name of a directory of old data that is kept. The time in microseconds follows.
-pub(super) const REPLACED: &str = "replaced-";
 /// The files and directories that make up a store.
 const PARTS: [&str; 6] = ["IDENTITY", "EVIDENCE", "SCRUB", "log", TABLES, "manifest"];
 

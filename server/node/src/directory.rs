@@ -8,7 +8,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use mainstay_backup::restore::destination::is_unfinished;
-use mainstay_engine::directory::{NODE_LOCK, NOT_DATA, PROMISE};
+use mainstay_engine::directory::{NODE_LOCK, NOT_DATA, PROMISE, is_left_over};
 use mainstay_engine::fs::LockGuard;
 use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Error};
@@ -44,7 +44,7 @@ pub fn has_node(env: &Env, dir: &Path) -> anyhow::Result<bool> {
         );
     }
     // Creating a store deletes the remains of earlier attempts. It must not delete the user's files.
-    match names.iter().find(|n| !NOT_DATA.contains(&n.as_str())) {
+    match names.iter().find(|n| !is_left_over(n)) {
         None => Ok(false),
         Some(found) => bail!(
             "{} is not a Mainstay data directory: it contains {found:?}; choose an empty or new directory with --data",

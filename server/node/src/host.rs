@@ -53,6 +53,11 @@ pub trait RepositoryOpener: Debug + Send + Sync {
     fn open_copy(&self, url: &str, key: Option<Key>) -> mainstay_backup::Result<Repository> {
         self.open(url, key)
     }
+
+    /// Whether a thread may block until a repository answers, as it does when it reads a table there.
+    fn allows_blocking(&self) -> bool {
+        true
+    }
 }
 
 /// Opens object stores and directories, with the credentials in the environment.

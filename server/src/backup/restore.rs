@@ -3,7 +3,9 @@
 
 mod dry_run;
 mod keys;
+mod node_file;
 mod running;
+mod source;
 mod summary;
 
 use std::path::{Path, PathBuf};
@@ -28,14 +30,15 @@ use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use super::wait::{ArchiveWait, WaitTarget, archive_end};
-use super::{FailedRequest, PastArgs, RateArgs, RepositoryArgs};
+use super::{FailedRequest, PastArgs, RateArgs};
 use crate::GlobalArgs;
 use crate::drill::signals::interruptible;
 use crate::failure::Hint;
 use crate::output::{self, OutputFormat};
 use crate::private_directory::PrivateDirectory;
 use crate::progress::Progress;
-use summary::{Contents, Summary, summarize, text};
+use source::{Source, SourceArgs};
+use summary::{Contents, FinishedRestore, Summary};
 
 /// Time between two updates of the progress of planning. Most plans are ready before the first one.
 const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
@@ -45,6 +48,7 @@ const PLANNING_PROGRESS: Duration = Duration::from_secs(1);
 #[command(group = ArgGroup::new("target").required(true).args(["to_latest", "to_time", "to_lsn", "to_restore_point", "before"]))]
 #[command(after_help = "\
 Examples:
+  mainstay restore --config /etc/mainstay/mainstay.toml --to-latest --take-over  # all nodes are lost
   mainstay restore --repository file:///var/backups/mainstay --data ./restored --to-latest
   mainstay restore --repository s3://bucket/prod --data ./restored --to-time -10m --dry-run
   mainstay restore --repository s3://bucket/prod --data ./restored --to-time 2026-11-23T10:00:00Z
@@ -66,13 +70,12 @@ If the target is after the end of the archive and the cluster may be running, th
 
 To repair keys in a running cluster, use `mainstay undo`.")]
 pub struct RestoreArgs {
-    /// The repository.
     #[command(flatten)]
-    repository: RepositoryArgs,
+    source: SourceArgs,
     #[command(flatten)]
     past: PastArgs,
     /// Directory to create, or an empty one, such as a mount point [default with --prefix: a temporary one]
-    #[arg(long, value_name = "DIR", required_unless_present = "prefix")]
+    #[arg(long, value_name = "DIR", required_unless_present_any = ["prefix", "config"])]
     data: Option<PathBuf>,
     /// Restore to the end of the archive
     #[arg(long)]
@@ -99,6 +102,9 @@ pub struct RestoreArgs {
     /// Give the restored data a new cluster ID; needed if the old cluster keeps running
     #[arg(long)]
     new_cluster: bool,
+    /// Declare the old cluster gone, so that the restored one archives at once; lapses if the old one writes again
+    #[arg(long, conflicts_with_all = ["new_cluster", "prefix"])]
+    take_over: bool,
     /// When the old cluster failed; without it, the recorded RPO and RTO are upper bounds
     #[arg(long, value_name = "TIME", value_parser = time::parse_failure_time, allow_hyphen_values = true)]
     #[arg(conflicts_with_all = ["new_cluster", "prefix"])]
@@ -215,27 +221,39 @@ fn clock() -> Instant {
 
 pub(crate) async fn run(global: &GlobalArgs, args: RestoreArgs) -> anyhow::Result<Exit> {
     let prints_keys = args.prefix.is_some();
-    let done = match args.data.clone() {
-        Some(data) => until_interrupted(global, args, &data).await,
-        None => match PrivateDirectory::temporary().context("choose a directory with --data") {
-            Ok(data) => until_interrupted(global, args, data.path()).await,
-            Err(e) => Err(e),
-        },
-    };
+    let done = choose_directory_and_restore(global, args).await;
     if done.is_err() && prints_keys {
         crate::incomplete::mark_output_in_time().await;
     }
     done
 }
 
-async fn until_interrupted(global: &GlobalArgs, args: RestoreArgs, data: &Path) -> anyhow::Result<Exit> {
+async fn choose_directory_and_restore(global: &GlobalArgs, mut args: RestoreArgs) -> anyhow::Result<Exit> {
+    let source = args.source.resolve()?;
+    // The keys of a prefix are only printed, so they must not pass through the directory of a node.
+    if let Some(node) = source.node.as_ref().filter(|_| args.data.is_none() && args.prefix.is_none()) {
+        args.data = Some(node.directory(args.dry_run)?);
+    }
+    if let Some(data) = args.data.clone() {
+        return until_interrupted(global, args, &source, &data).await;
+    }
+    let data = PrivateDirectory::temporary().context("choose a directory with --data")?;
+    until_interrupted(global, args, &source, data.path()).await
+}
+
+async fn until_interrupted(
+    global: &GlobalArgs,
+    args: RestoreArgs,
+    source: &Source,
+    data: &Path,
+) -> anyhow::Result<Exit> {
     let stop = CancellationToken::new();
     let next = if args.prefix.is_some() || args.dry_run {
         "run the same command again"
     } else {
         "run the same command again to continue it"
     };
-    match interruptible(&stop, Box::pin(open_and_restore(global, args, data, &stop))).await {
+    match interruptible(&stop, Box::pin(open_and_restore(global, args, source, data, &stop))).await {
         Some((done @ Ok(_), _) | (done, false)) => done,
         Some((Err(_), true)) | None => {
             Err(Hint { what: "the restore was interrupted".to_owned(), next: next.to_owned(), exit: Exit::Interrupted }
@@ -247,10 +265,11 @@ async fn until_interrupted(global: &GlobalArgs, args: RestoreArgs, data: &Path) 
 async fn open_and_restore(
     global: &GlobalArgs,
     args: RestoreArgs,
+    source: &Source,
     data: &Path,
     stop: &CancellationToken,
 ) -> anyhow::Result<Exit> {
-    let mut repository = args.past.apply(args.repository.open()?)?;
+    let mut repository = args.past.apply(source.open()?)?;
     // The node of an instant restore needs the newest keys. The plan has the warning.
     if !args.instant {
         repository = repository.with_older_keys(|_| ());
@@ -258,28 +277,29 @@ async fn open_and_restore(
     if args.read_only || args.dry_run {
         repository = repository.without_damage_reports();
     }
-    let repository = args.rate.limit(repository).with_retries(stop.clone(), |error, left| {
-        output::eprint(format!(
-            "waiting for the repository, for up to {} more min: {error}",
-            left.as_secs().div_ceil(60)
-        ));
+    // A bucket in a lost region never answers, and the operator must not wait for the end of the retries.
+    let instead = source.copy_advice().map(|advice| format!("; {advice}")).unwrap_or_default();
+    let repository = args.rate.limit(repository).with_retries(stop.clone(), move |error, left| {
+        let minutes = left.as_secs().div_ceil(60);
+        output::eprint(format!("waiting for the repository, for up to {minutes} more min: {error}{instead}"));
     });
-    let restored = restore(global, &args, &repository, data, stop).await;
+    let restored = restore(global, &args, source, &repository, data, stop).await;
     let attempt = FailedRequest {
         repository: &repository,
         target: args.target(),
         timeline: args.timeline,
         format: global.output,
     };
-    match restored {
-        Ok(exit) => Ok(exit),
-        failed => stop.run_until_cancelled(attempt.advise(failed)).await.context("interrupted")?,
-    }
+    let Err(error) = restored else { return restored };
+    let copy_advice = source.copy_advice().filter(|_| source::may_be_lost(&error));
+    let advised = stop.run_until_cancelled(attempt.advise(Err(error))).await.context("interrupted")?;
+    advised.map_err(|error| source::with_advice(error, copy_advice))
 }
 
 async fn restore(
     global: &GlobalArgs,
     args: &RestoreArgs,
+    source: &Source,
     repository: &Repository,
     data: &Path,
     stop: &CancellationToken,
@@ -322,17 +342,20 @@ async fn restore(
     let (exit, plan) = (exit(&followed), followed);
     let (settings, doubt) = newest_settings(&plan, contents.lock().settings.take());
     if !args.new_cluster {
+        let begun = Recovery::of_restore(&plan, &restored, time::now_us()).with_failure(args.failed_at);
+        // Other nodes cannot read old versions.
+        let restored_base = begun.restored_base.filter(|_| repository.as_of().is_none());
         leave_record(
             data,
-            Recovery { began_us, ..Recovery::of_restore(&plan, &restored, time::now_us()) }
-                .with_failure(args.failed_at),
+            Recovery { began_us, restored_base, takes_over: args.take_over, ..begun },
             settings.as_ref(),
-        );
+        )?;
     }
-    let restored = summarize(args, data, repository, locate, &restored, settings.as_ref(), doubt);
+    let finished = FinishedRestore { args, source, repository, data, locate, result: &restored, settings, doubt };
+    let restored = finished.summary();
     let time_offset_us =
         if args.read_only { time_offset(repository, plan.cluster, plan.timeline).await? } else { None };
-    let text = text(&restored, &contents.lock(), args.new_cluster);
+    let text = finished.text(&restored, &contents.lock());
     output::print(global.output, &RestoreReport { plan: &plan, restored, time_offset_us }, || text)?;
     Ok(exit)
 }
@@ -367,8 +390,8 @@ fn newest_settings(
     recorded.map_or((in_data, Some(doubt)), |newest| (Some(newest), None))
 }
 
-/// Writes the recovery record for the restored node. A failure only warns, because it must not fail the restore.
-fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) {
+/// Writes the recovery record for the restored node. It carries `--take-over` and the old mode, so a failure is an error.
+fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSettings>) -> anyhow::Result<()> {
     // A cluster still archives while its clients are cut off, so such a time may be right.
     if let Some(FailureTime { us, precision_us }) = recovery.failure()
         && us.saturating_add(precision_us.max(1_000_000)) < recovery.kept_until_us
@@ -379,9 +402,12 @@ fn leave_record(data: &Path, recovery: Recovery, settings: Option<&StoredSetting
             time::utc_seconds(us)
         ));
     }
-    if let Err(e) = StoredSettings::with_objectives(settings, recovery).leave_in(&*Env::real().fs, data) {
-        output::eprint(format!("warning: the node will not be able to say what this recovery has cost: {e}"));
-    }
+    StoredSettings::add_to_recovery(settings, recovery).leave_in(&*Env::real().fs, data).map_err(|e| {
+        let what = format!("the data is restored, but the record of this recovery is incomplete: {e}");
+        let next =
+            "you can start the node with --take-over, and set the old mode with `mainstay cluster mode`".to_owned();
+        Hint { what, next, exit: Exit::Failed }.into()
+    })
 }
 
 /// Warns if the time of the cluster was wrong at the target. If the target was not found, a wrong time may be why.
@@ -466,6 +492,8 @@ mod tests {
         }
         assert!(parse(&["--to-time", "-15m"]).unwrap().starts_with("Time("));
         assert!(parse(&[]).is_err());
+        assert!(parse(&["--to-latest", "--take-over", "--new-cluster"]).is_err());
+        assert!(parse(&["--to-latest", "--take-over", "--prefix", "a"]).is_err());
         assert!(parse(&["--to-latest", "--to-lsn", "7"]).is_err());
         assert!(parse(&["--to-time", "2026-11-23T10:00:00"]).unwrap_err().to_string().contains("append Z"));
         assert!(parse(&["--to-latest", "--timeline", "xyz"]).is_err());

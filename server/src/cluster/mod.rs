@@ -3,6 +3,7 @@
 
 mod correct_time;
 mod drop_history;
+mod follow_successor;
 mod lost_writes;
 mod prefer_zones;
 mod votes;
@@ -63,6 +64,8 @@ Examples:
     PreferZones(prefer_zones::PreferZonesArgs),
     /// Make a node primary although acknowledged writes may be missing
     Promote(PromoteArgs),
+    /// Make a standby follow its cluster after a restore or a promotion
+    FollowSuccessor(follow_successor::FollowSuccessorArgs),
     /// Correct the time of the cluster if it differs from the clocks of its machines
     CorrectTime(correct_time::CorrectTimeArgs),
     /// Free the disk space of deleted and overwritten values now; `undo` then needs the repository
@@ -91,7 +94,7 @@ impl ClusterCommand {
             | Self::DropHistory(_) => true,
             // With a node, it also chooses between two clusters.
             Self::Promote(args) => args.node.is_none(),
-            Self::Members | Self::LostWrites(_) => false,
+            Self::Members | Self::FollowSuccessor(_) | Self::LostWrites(_) => false,
         }
     }
 }
@@ -238,6 +241,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: ClusterCommand) -> anyhow:
         }
         ClusterCommand::PreferZones(args) => prefer_zones::run(global, args).await,
         ClusterCommand::Promote(args) => promote(global, args).await,
+        ClusterCommand::FollowSuccessor(args) => follow_successor::run(global, args).await,
         ClusterCommand::CorrectTime(args) => correct_time::run(global, args).await,
         ClusterCommand::DropHistory(args) => drop_history::run(global, args).await,
         ClusterCommand::LostWrites(args) => lost_writes::run(global, args).await,
@@ -270,7 +274,7 @@ async fn mode(global: &GlobalArgs, args: ModeArgs) -> anyhow::Result<Exit> {
             // Only the primary is sure to know the present minimum, which must not be lowered.
             let primary = connect::primary_status(global).await?;
             let is_sync = primary.mode() == Mode::Sync;
-            // Confirming a minimum that a promotion has lowered would keep it forever.
+            // Confirming a minimum that a promotion or a restore has lowered would keep it forever.
             if !is_sync || primary.awaited_mode.is_empty() {
                 client.set_mode(&args.mode, if is_sync { primary.min_in_sync } else { 1 }).await?;
             }

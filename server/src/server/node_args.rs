@@ -75,6 +75,11 @@ impl FromArgMatches for NodeArgs {
 }
 
 impl NodeArgs {
+    /// The arguments of a node that is started with only `--config`.
+    pub(crate) fn of_file(config: PathBuf) -> Self {
+        Self { common: CommonArgs { config: Some(config), set: Vec::new() }, given: Vec::new() }
+    }
+
     /// Returns the configuration layers: defaults, file, environment, flags. `tls` comes from the global options.
     ///
     /// # Errors

@@ -132,6 +132,8 @@ pub struct StandbyFacts {
     /// Time since the standby last had everything that was archived. `None` if it has not caught up since its start.
     pub lag_ms: Option<u64>,
     pub(crate) error: Option<String>,
+    /// Whether the cluster continues on a new timeline.
+    pub(crate) is_superseded: bool,
     /// For how long the archive has not grown. `None` until the standby has caught up.
     pub(crate) silent_ms: Option<u64>,
     /// The longest time for which the archive of a running cluster does not grow. `None` if the cluster writes nothing
@@ -146,8 +148,11 @@ pub struct PrimaryFacts {
     /// `None` for a mode of a newer release.
     pub(crate) mode: Option<Mode>,
     pub(crate) min_in_sync: Option<u8>,
-    /// The mode that a promotion has lowered.
+    /// The mode from before a promotion or a restore, which returns with the nodes.
     pub(crate) awaited_mode: Option<String>,
+    pub(crate) awaits_restored_mode: bool,
+    /// The zones that were preferred before a restore, and have no voter yet.
+    pub(crate) awaited_zones: Vec<String>,
     pub(crate) bound: Option<v1::BoundedLoss>,
     pub(crate) is_degraded: bool,
     pub(crate) commit_lsn: u64,
@@ -503,6 +508,7 @@ impl StandbyFacts {
             repository: s.repository.clone(),
             lag_ms: s.lag_ms,
             error: text(&s.last_error),
+            is_superseded: s.is_superseded,
             silent_ms: s.silent_ms,
             silent_max_ms: s.silent_max_ms,
         }
@@ -525,6 +531,8 @@ impl PrimaryFacts {
             mode: s.mode.parse().ok(),
             min_in_sync: u8::try_from(s.min_in_sync).ok().filter(|n| *n > 0),
             awaited_mode: text(&s.awaited_mode),
+            awaits_restored_mode: s.awaits_restored_mode,
+            awaited_zones: s.awaited_zones.clone(),
             bound: s.bounded_loss,
             is_degraded: s.degraded,
             commit_lsn: s.commit_lsn,

@@ -90,8 +90,10 @@ kinds! {
     VoteMisplaced = "vote_misplaced", Warning, Some("zone-critical");
     /// Writes have fewer copies than intended.
     Degraded = "degraded", Warning, Some("degraded");
-    /// A promotion has lowered the mode, until enough nodes have joined.
+    /// The cluster lacks the mode that it had before a promotion or a restore, until enough nodes have joined.
     ModeLowered = "mode_lowered", Warning, None;
+    /// A restored cluster returns to a mode or to preferred zones if it gets the nodes for them.
+    SettingAwaited = "setting_awaited", Note, None;
     /// A node's own settings name another mode, minimum or bound than the cluster has.
     ModeDiffers = "mode_differs", Warning, None;
     /// A replica is far behind, or holds back writes.

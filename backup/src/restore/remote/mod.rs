@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 
 use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
-use crate::repository::{Key, Repository};
+use crate::repository::Repository;
 pub(crate) use create::{END_BYTES, create, naming_table, read_base};
 pub use fetch::FetchTask;
 use list::{RemoteTableEntry, RemoteTableList};
@@ -88,19 +88,11 @@ struct Progress {
 
 impl RemoteTables {
     /// Returns the file system for the data directory `dir`, or `None` if all its tables are local. The caller must have
-    /// locked the directory. Does not connect to the repository, for which `key` is needed if it is encrypted.
+    /// locked the directory. `connect` opens the repository with a URL, and no request is sent yet.
     ///
     /// # Errors
     /// `Damaged` or `NewerFormat` if the list of the tables cannot be used, `Url`, or an error of the file system.
-    pub fn open(env: &Env, dir: &Path, key: Option<Key>) -> Result<Option<Self>> {
-        Self::open_with(env, dir, |url| Repository::open_with(url, key))
-    }
-
-    pub(crate) fn open_with(
-        env: &Env,
-        dir: &Path,
-        connect: impl FnOnce(&str) -> Result<Repository>,
-    ) -> Result<Option<Self>> {
+    pub fn open(env: &Env, dir: &Path, connect: impl FnOnce(&str) -> Result<Repository>) -> Result<Option<Self>> {
         let tables = dir.join("tables");
         let Some(list) = RemoteTableList::read(&*env.fs, &tables)? else { return Ok(None) };
         for name in env.fs.list(&tables).map_err(Error::io("list", &tables))? {

@@ -8,7 +8,7 @@ use mainstay_engine::Env;
 use super::list::RemoteTableList;
 use crate::error::{Error, Result};
 use crate::names::{INSTANT_POINT, ListingScope, ObjectName};
-use crate::repository::{Key, Repository};
+use crate::repository::Repository;
 
 /// Number of attempts to remove a restore point. With pauses that double up to `PAUSE_MAX`, they take about an hour.
 const REMOVE_ATTEMPTS: u32 = 67;
@@ -32,9 +32,9 @@ impl NodeRestorePoint {
     ///
     /// # Errors
     /// As [`RemoteTables::open`](super::RemoteTables::open).
-    pub fn of(env: &Env, dir: &Path, key: Option<Key>) -> Result<Option<Self>> {
+    pub fn of(env: &Env, dir: &Path, connect: impl FnOnce(&str) -> Result<Repository>) -> Result<Option<Self>> {
         let Some(list) = RemoteTableList::read(&*env.fs, &dir.join("tables"))? else { return Ok(None) };
-        Ok(Some(Self { repository: Repository::open_with(&list.repository, key)?, name: list.restore_point }))
+        Ok(Some(Self { repository: connect(&list.repository)?, name: list.restore_point }))
     }
 
     /// Removes the restore point, if it exists. Retries for an hour, because the repository may be having an outage.

@@ -140,7 +140,7 @@ impl World {
         let history =
             history.timeline(plan.next_epoch.0, timeline, parent, first_lsn_of_timeline(lsn, plan.used_lsn).0);
         let (began_us, forks) = (self.network.time.wall().0, vec![ForkPoint { parent, lsn, keeps }]);
-        let lineage = WriterLineage { parent, began_us, is_promoted: false, closed_fence: plan.closed_fence, forks };
+        let lineage = WriterLineage { parent, began_us, closed_fence: plan.closed_fence, forks, ..Default::default() };
         self.disks.push(Disk { log: MemoryLog::new(&history), timeline, lineage, decision });
         Some(self.disks.len() - 1)
     }

@@ -94,7 +94,7 @@ impl ClusterAdmin {
         if zones.len() > MEMBERS_MAX {
             return Err(Failure::bad(format!("a cluster has at most {MEMBERS_MAX} zones")));
         }
-        self.driver.change(ConfigurationChange::PreferZones(zones)).await.map_err(failure)
+        self.choose_zones(zones).await
     }
 
     /// Changes the commit mode to `async` with a bound. Returns when that is in effect.

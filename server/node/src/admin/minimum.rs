@@ -1,67 +1,29 @@
-//! Brings back the copies that a promotion has given up.
+//! Brings back the mode that the cluster had before a promotion or a restore.
 //!
-//! A promotion that declares nodes destroyed lowers the mode to what the remaining ones can satisfy. The configuration has no
-//! place for the mode before that, so each primary stores it in the data, and raises the mode again as nodes return. Only an
-//! operator's change of the mode replaces it.
+//! A promotion that declares nodes destroyed lowers the mode to what the remaining ones can satisfy. A restored cluster starts in the
+//! mode of a new one, without preferred zones. Each primary stores the [`IntendedMode`], and returns to it as nodes catch up. Only an
+//! operator's change replaces it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
+use mainstay_proto::v1;
 use mainstay_replication::core::ConfigurationChange;
 use mainstay_replication::rule::{CommitRule, Copies, Mode, Part};
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{sleep, timeout_at};
 
 use super::ClusterAdmin;
 use super::cluster::failure;
-use crate::service::system_keys::{SystemKey, commit_json, read_json, write_json};
+use super::report::SafetySettings;
+use crate::archive::{IntendedMode, ModeChoice, ModeState};
+use crate::service::system_keys::{commit_json, write_json};
 use crate::service::{Failure, RoleChecks};
 
-const KEY: &[u8] = &[SystemKey::IntendedMode as u8];
 /// Time between two comparisons of the intended mode with the present one.
 const INTERVAL: Duration = Duration::from_secs(1);
-
-/// The mode that the operator has chosen.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct IntendedMode {
-    /// The disks of the members. Restored data has the record, too, but none of these disks.
-    disks: Vec<u64>,
-    mode: String,
-    min_in_sync: u8,
-    /// Whether the cluster runs with fewer copies, until its nodes are back.
-    is_lowered: bool,
-}
-
-impl IntendedMode {
-    fn of(rule: &CommitRule) -> Self {
-        let disks = rule.members.iter().map(|member| member.disk.0).collect();
-        Self { disks, mode: rule.mode.to_string(), min_in_sync: rule.min_in_sync, is_lowered: false }
-    }
-
-    fn copies(&self) -> Option<Copies> {
-        Some(Copies { mode: self.mode.parse().ok()?, min_in_sync: self.min_in_sync })
-    }
-
-    fn is_for(&self, rule: &CommitRule) -> bool {
-        rule.members.iter().any(|member| self.disks.contains(&member.disk.0))
-    }
-
-    /// Returns the intended mode once the cluster has this rule.
-    fn after(&self, rule: &CommitRule) -> Self {
-        let present = rule.copies();
-        let Some(intended) = self.copies().filter(|intended| *intended != present) else { return Self::of(rule) };
-        let nodes = rule.data().len();
-        // With enough nodes, only a primary of an older release can have changed the mode, for an operator.
-        let least_nodes = if self.is_lowered { 1 } else { nodes };
-        if !(least_nodes..=nodes).any(|nodes| intended.within(nodes) == present) {
-            return Self::of(rule);
-        }
-        Self { disks: Self::of(rule).disks, is_lowered: true, ..self.clone() }
-    }
-}
 
 /// What the primary knows about the intended mode.
 #[derive(Debug, Default)]
@@ -74,9 +36,30 @@ pub(super) struct ModeKeeper {
     changed: Notify,
 }
 
+/// What a new primary finds in the data.
+struct FirstReading {
+    stored: Option<IntendedMode>,
+    /// The mode of the lost cluster. It counts only until a primary has stored a record.
+    inherited: Option<IntendedMode>,
+}
+
 /// Returns the arguments of `cluster mode` for a number of copies.
 fn arguments(Copies { mode, min_in_sync }: Copies) -> String {
     if mode == Mode::Sync { format!("sync --min-in-sync {min_in_sync}") } else { mode.to_string() }
+}
+
+/// Returns the mode that comes closest to the intended one with `ready` voters, if that is better than the present mode.
+fn next_mode(intended: &IntendedMode, rule: &CommitRule, ready: usize) -> Option<ModeChoice> {
+    let voters = rule.data().len();
+    let possible = intended.mode.within(ready);
+    let is_reached = (ready..=voters).any(|nodes| intended.mode.within(nodes) == ModeChoice::of(rule));
+    let is_safe = match intended.state {
+        ModeState::InEffect => false,
+        ModeState::Lowered => true,
+        // The present mode may be `quorum`. A step that counts only some voters would give writes fewer copies than that.
+        ModeState::Restored => ready > voters / 2 && possible == intended.mode.within(voters),
+    };
+    (is_safe && !is_reached).then_some(possible)
 }
 
 impl ClusterAdmin {
@@ -84,10 +67,15 @@ impl ClusterAdmin {
         self.driver.cluster().configuration.as_ref().map(|configuration| configuration.rule.clone())
     }
 
-    /// Returns the arguments of `cluster mode` for the mode that returns with the nodes, if a promotion has lowered it.
-    pub(super) fn awaited_mode(&self) -> Option<String> {
-        let intended = self.mode.intended.lock().as_ref()?.after(&self.rule()?);
-        intended.copies().filter(|_| intended.is_lowered).map(arguments)
+    /// Adds the mode and the preferred zones that return with the nodes.
+    pub(super) fn add_awaited_mode(&self, status: &mut v1::StatusResponse) {
+        let known = self.mode.intended.lock().clone();
+        let Some((known, rule)) = known.zip(self.rule()) else { return };
+        let IntendedMode { mode, state, mut old_zones, .. } = known.after(&rule);
+        old_zones.retain(|zone| !rule.policy.preferred_zones.contains(zone));
+        status.awaited_mode = if state == ModeState::InEffect { String::new() } else { mode.to_string() };
+        status.awaits_restored_mode = state == ModeState::Restored;
+        status.awaited_zones = old_zones;
     }
 
     /// Executes a promotion. Also returns a note if it has lowered the mode.
@@ -107,31 +95,67 @@ impl ClusterAdmin {
 
     /// Executes an operator's change of the mode, which is the intended one from then on.
     pub(super) async fn choose_mode(&self, change: ConfigurationChange) -> Result<(), Failure> {
+        self.choose(change, |intended, rule| {
+            intended.mode = ModeChoice::of(rule);
+            intended.state = ModeState::InEffect;
+        })
+        .await
+    }
+
+    /// Executes an operator's choice of the preferred zones, which replaces those from before a restore.
+    pub(super) async fn choose_zones(&self, zones: Vec<String>) -> Result<(), Failure> {
+        self.choose(ConfigurationChange::PreferZones(zones), |intended, _| intended.old_zones.clear()).await
+    }
+
+    async fn choose(
+        &self,
+        change: ConfigurationChange,
+        note: impl FnOnce(&mut IntendedMode, &CommitRule),
+    ) -> Result<(), Failure> {
         let _changing = self.mode.changing.lock().await;
         self.driver.change(change).await.map_err(failure)?;
-        let Some(chosen) = self.rule().as_ref().map(IntendedMode::of) else { return Ok(()) };
-        // The operator may confirm the lowered mode. Only the record then tells the next primary not to raise it.
-        let is_lowered = self.mode.intended.lock().as_ref().is_some_and(|intended| intended.is_lowered);
-        if is_lowered {
+        let Some((store, rule)) = self.driver.store().zip(self.rule()) else { return Ok(()) };
+        let known = self.mode.intended.lock().clone();
+        // A new primary may not have read the record yet.
+        let before = match known {
+            Some(known) => known,
+            None => IntendedMode::read(store, &rule).await?,
+        };
+        let mut chosen = before.clone();
+        note(&mut chosen, &rule);
+        // Only the record tells the next primary not to return to what the operator has just replaced.
+        if (chosen.state, &chosen.old_zones) != (before.state, &before.old_zones) {
             let (store, epoch, _) = self.driver.require_primary()?;
-            commit_json(&self.driver, store, epoch, KEY, &chosen).await?;
+            commit_json(&self.driver, store, epoch, IntendedMode::KEY, &chosen).await?;
         }
         *self.mode.intended.lock() = Some(chosen);
         self.mode.changed.notify_one();
         Ok(())
     }
 
+    async fn read_mode(&self, store: &Arc<Store>, own: SafetySettings) -> Option<FirstReading> {
+        let rule = self.rule()?;
+        let stored = IntendedMode::stored(store, &rule).await.ok()?;
+        let mut inherited = IntendedMode::of_lost_cluster(store, &rule).await.ok()?;
+        // The operator has started the new cluster with another mode. A change would also keep this node from restarting.
+        if let Some(old) = inherited.as_mut().filter(|old| !own.differences(old.mode).is_empty()) {
+            old.mode = ModeChoice::of(&rule);
+        }
+        Some(FirstReading { stored, inherited })
+    }
+
     /// Stores the intended mode, and returns to it. Runs while this node is the primary of `epoch`.
-    pub(super) async fn keep_mode(&self, store: Arc<Store>, epoch: Epoch) {
+    pub(super) async fn keep_mode(&self, store: Arc<Store>, epoch: Epoch, own: SafetySettings) {
         // Another primary may have stored a newer mode. However this term ends, the next one must read it.
         let _forget = Forget(&self.mode);
-        let mut stored = loop {
-            match read_json::<IntendedMode>(&store, KEY).await {
-                Ok(found) => break found.filter(|found| self.rule().is_some_and(|rule| found.is_for(&rule))),
-                Err(_) => sleep(INTERVAL).await,
+        let FirstReading { mut stored, inherited } = loop {
+            match self.read_mode(&store, own).await {
+                Some(found) => break found,
+                None => sleep(INTERVAL).await,
             }
         };
-        let mut known = stored.clone().or(self.mode.before_promotion.lock().take());
+        let is_restored = inherited.is_some();
+        let mut known = stored.clone().or(inherited).or(self.mode.before_promotion.lock().take());
         loop {
             let changing = self.mode.changing.lock().await;
             let Some(rule) = self.rule() else { return };
@@ -139,34 +163,32 @@ impl ClusterAdmin {
             let intended = chosen.map_or_else(|| IntendedMode::of(&rule), |chosen| chosen.after(&rule));
             *self.mode.intended.lock() = Some(intended.clone());
             // A promotion cannot lower a mode that one node satisfies, so most clusters need no record.
-            let can_be_lowered = intended.copies().is_some_and(|copies| copies.within(1) != copies);
-            let is_new = stored.as_ref().map_or(can_be_lowered, |stored| *stored != intended);
-            if is_new && write_json(&store, epoch, KEY, &intended).await.is_ok() {
+            let needs_record = is_restored || intended.mode.within(1) != intended.mode;
+            let is_new = stored.as_ref().map_or(needs_record, |stored| *stored != intended);
+            if is_new && write_json(&store, epoch, IntendedMode::KEY, &intended).await.is_ok() {
                 stored = Some(intended.clone());
             }
-            if let Some(copies) = intended.copies().filter(|_| intended.is_lowered) {
-                self.raise(&rule, copies).await;
+            // After a refusal, the next comparison tries again.
+            if let Some(change) = self.next_change(&intended, &rule) {
+                let _ = self.driver.change(change).await;
             }
             drop(changing);
             let _ = timeout_at(mainstay_tasks::periodic::next(INTERVAL), self.mode.changed.notified()).await;
         }
     }
 
-    /// Raises the mode as far toward `intended` as the voters allow that have caught up.
-    async fn raise(&self, rule: &CommitRule, intended: Copies) {
+    /// Returns the next step toward the intended mode and the old zones that the voters allow.
+    fn next_change(&self, intended: &IntendedMode, rule: &CommitRule) -> Option<ConfigurationChange> {
         let caught_up = self.driver.cluster().caught_up.clone();
-        let ready =
-            rule.members.iter().filter(|member| member.part == Part::Voter && caught_up.contains(&member.node)).count();
-        let possible = intended.within(ready);
-        let is_higher = !(ready..=rule.data().len()).any(|nodes| intended.within(nodes) == rule.copies());
-        let Copies { mode, min_in_sync } = possible;
-        // After a refusal, the next comparison tries again.
-        if is_higher && self.driver.change(ConfigurationChange::Mode { mode, min_in_sync }).await.is_ok() {
-            tracing::info!(
-                "enough nodes have joined since the promotion, so the cluster runs in mode {}",
-                arguments(possible)
-            );
+        let voters = rule.members.iter().filter(|member| member.part == Part::Voter);
+        let ready = voters.clone().filter(|member| caught_up.contains(&member.node)).count();
+        if let Some(mode) = next_mode(intended, rule, ready) {
+            return Some(mode.change());
         }
+        let mut zones = intended.old_zones.clone();
+        zones.retain(|zone| voters.clone().any(|member| member.zone == *zone));
+        let is_news = zones.iter().any(|zone| !rule.policy.preferred_zones.contains(zone));
+        is_news.then_some(ConfigurationChange::PreferZones(zones))
     }
 }
 

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use mainstay_backup::evidence::recovery::{FailureTime, Recovery, RecoveryMethod};
 use mainstay_backup::owner::ExpectedWrites;
-use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
+use mainstay_engine::{Epoch, TimelineId};
 use mainstay_proto::typed::{Mode, Part, Role};
 use mainstay_proto::v1;
 use mainstay_replication::core::ForcedPromotion;
@@ -32,7 +32,7 @@ use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
 
 use crate::access::suspended_users;
-use crate::archive::{Archive, leave_record, promotion};
+use crate::archive::{Archive, ModeChoice, leave_record, promotion};
 use crate::config::Config;
 use crate::events::{EventDetails, Kind};
 use crate::host::Host;
@@ -157,9 +157,9 @@ impl Node {
         status.checks_users = Some(self.checks_users);
         status.default_roles = self.default_roles.to_string();
         status.may_be_test_restore = self.archive.ownership.may_be_test(&self.driver);
-        status.awaited_mode = self.cluster.awaited_mode().unwrap_or_default();
+        self.cluster.add_awaited_mode(&mut status);
         if let Some(configuration) = &self.driver.cluster().configuration {
-            status.differing_settings = self.safety_settings.differences(&configuration.rule);
+            status.differing_settings = self.safety_settings.differences(ModeChoice::of(&configuration.rule));
         }
         if let Some(store) =
             self.driver.store().cloned().filter(|_| status.role() == Role::Primary && self.checks_users)
@@ -299,6 +299,15 @@ impl Node {
         }
     }
 
+    /// Makes this standby follow the newest timeline in its repository, and returns that timeline.
+    ///
+    /// # Errors
+    /// This node is no standby, or cannot restore that timeline.
+    pub async fn follow_successor(&self) -> Result<TimelineId, Failure> {
+        let standby = self.archive.standby().ok_or_else(|| Failure::bad("this node is not a standby"))?;
+        standby.follow_successor(&self.driver).await
+    }
+
     /// Begins the record of this member's promotion. An idle primary writes nothing, but its heartbeats have proved more.
     fn begin_recovery(&self, store: &Store, failed_at: Option<FailureTime>) -> Recovery {
         let (began_us, time_us) = (self.host.now_us(), store.time().0);
@@ -338,9 +347,9 @@ impl Node {
         );
     }
 
-    /// Brings back the mode that a promotion has lowered, until the future is dropped.
+    /// Brings back the mode that the cluster had before a promotion or a restore, until the future is dropped.
     pub async fn keep_mode(&self) {
-        self.whenever_primary(|store, epoch| self.cluster.keep_mode(store, epoch)).await;
+        self.whenever_primary(|store, epoch| self.cluster.keep_mode(store, epoch, self.safety_settings)).await;
     }
 
     /// Does `work` once in each epoch that this node leads, from the commit of its first record until at most its end.

@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::events::Kind;
 use crate::host::Host;
 
-/// Time after an instant restore in which primaries offer its base backup. A node that joins later replaces or extends a cluster that
+/// Time after a restore in which primaries offer its base backup. A node that joins later replaces or extends a cluster that
 /// works, and should not vote before it has all data.
 const OFFER_FOR: Duration = Duration::from_hours(24);
 
@@ -48,10 +48,11 @@ impl RepositoryTables {
     ) -> anyhow::Result<(Self, Option<FetchTask>)> {
         let (env, dir) = (&host.env, &config.data);
         let key = config.key_file.as_deref().map(Key::read).transpose()?;
+        let connect = |url: &str| host.buckets.open(url, key.clone());
         // A transfer replaces the list of the tables, so it does not matter if the old one is damaged.
-        let old_point = NodeRestorePoint::of(env, dir, key.clone()).ok().flatten();
+        let old_point = NodeRestorePoint::of(env, dir, connect).ok().flatten();
         let is_replaced = install_transfer(env, dir)?;
-        let remote = RemoteTables::open(env, dir, key)?;
+        let remote = RemoteTables::open(env, dir, connect)?;
         if let Some(point) = old_point.filter(|_| is_replaced && remote.is_none()) {
             spawn(point.remove());
         }
@@ -94,11 +95,11 @@ impl TableSource for RepositoryTables {
     fn base_to_offer(&self, store: &Store) -> Option<u128> {
         let recovery = begun_recovery(store)?;
         let age = Duration::from_micros(self.host.now_us().saturating_sub(recovery.ended_us));
-        recovery.instant_base.filter(|_| age < OFFER_FOR).map(|base| base.0)
+        recovery.restored_base.filter(|_| age < OFFER_FOR).map(|base| base.0)
     }
 
     fn accepts_offer(&self) -> bool {
-        self.accepts_offer.load(Ordering::Relaxed)
+        self.accepts_offer.load(Ordering::Relaxed) && self.host.buckets.allows_blocking()
     }
 
     async fn tables(&self, offer: BaseOffer, disk: DiskId) -> Result<Vec<[u8; 32]>, String> {

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::catalog::settings::{KEY, SCHEDULE, SettingsRecord};
-use mainstay_backup::evidence::recovery::Recovery;
+use mainstay_backup::evidence::recovery::{Recovery, RecoveryMethod};
 use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::upkeep::retention::RetentionPolicy;
 use mainstay_backup::{Key, Repository, duration};
@@ -65,11 +65,20 @@ impl StoredSettings {
         read_json(store, KEY).await.ok()?
     }
 
-    /// Adds the objectives to the record of a recovery. Those of the old cluster count, because they applied when it failed.
+    /// Adds the settings of the old cluster to the record of a recovery: its objectives, because they applied when it failed, and
+    /// its mode and its preferred zones, to which a new cluster returns.
     #[must_use]
-    pub fn with_objectives(settings: Option<&Self>, recovery: Recovery) -> Recovery {
+    pub fn add_to_recovery(settings: Option<&Self>, recovery: Recovery) -> Recovery {
         let ms = |path| u64::try_from(settings?.duration(path)?.as_millis()).ok();
-        Recovery { rpo_objective_ms: ms("recovery.rpo"), rto_objective_ms: ms("recovery.rto"), ..recovery }
+        // A promoted member keeps the configuration of its cluster.
+        let of_lost_cluster = settings.filter(|_| recovery.method != RecoveryMethod::Promotion);
+        Recovery {
+            rpo_objective_ms: ms("recovery.rpo"),
+            rto_objective_ms: ms("recovery.rto"),
+            old_mode: of_lost_cluster.and_then(Self::mode).map(str::to_owned),
+            old_preferred_zones: of_lost_cluster.map(|old| old.preferred_zones.clone()).unwrap_or_default(),
+            ..recovery
+        }
     }
 
     /// Whether the setting `path` names the same repository as `url`.
@@ -336,8 +345,7 @@ impl BackupSettings {
         let flags = Some(old.flags(url)).filter(|flags| !flags.is_empty());
         let flags = flags.map(|flags| format!("warning: it lacks settings of the old cluster; restart it with{flags}"));
         let mode = old.mode().filter(|mode| *mode != "quorum");
-        let mode = mode
-            .map(|mode| format!("if the mode differs from the old one after the other nodes have joined, run `mainstay cluster mode {mode}`"));
+        let mode = mode.map(|mode| format!("the cluster returns to mode {mode} as soon as its nodes allow"));
         [flags, old.omissions(url).filter(|_| old.values.len() > 1), mode].into_iter().flatten().collect()
     }
 

@@ -8,6 +8,8 @@
 //! An exercise gives the new timeline a cluster ID of its own. So it never writes to the repository, which belongs to the
 //! cluster that the standby followed.
 
+mod successor;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -84,11 +86,16 @@ struct Inner {
     /// Held while records are appended, so that none follows the promotion.
     appending: tokio::sync::Mutex<()>,
     progress: Mutex<Progress>,
-    promoted: watch::Sender<bool>,
+    /// Set when the process must restart.
+    has_ended: watch::Sender<bool>,
     /// Whether the standby was promoted to replace the cluster, and not as an exercise.
     has_taken_over: AtomicBool,
     /// Set before the event that reports the promotion, which the hook must not get after an exercise.
     is_exercise: AtomicBool,
+    /// Whether the node restarts to set its data aside, and not because of a promotion.
+    is_leaving: AtomicBool,
+    /// Free space that a new standby needs beside its tables, in bytes.
+    spare_bytes: u64,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -104,6 +111,8 @@ struct Progress {
     /// Whether the release of the cluster writes to the archive while it is idle.
     writes_while_idle: bool,
     error: Option<String>,
+    /// Whether `error` says that the cluster continues on a new timeline.
+    is_superseded: bool,
     /// The settings of the cluster at the promotion.
     settings: Option<StoredSettings>,
 }
@@ -114,7 +123,9 @@ impl Standby {
     /// # Errors
     /// The data directory cannot be used.
     pub(crate) fn needs_seed(config: &Config, env: &Env) -> anyhow::Result<bool> {
-        Ok(config.standby && (is_unfinished(&*env.fs, &config.data) || !directory::has_node(env, &config.data)?))
+        let dir = &config.data;
+        let is_incomplete = is_unfinished(&*env.fs, dir) || successor::is_ordered_aside(env, dir);
+        Ok(config.standby && (is_incomplete || !directory::has_node(env, dir)?))
     }
 
     /// Prepares the data directory of a standby. Restores it from the newest base backup if it is empty, and writes what it is
@@ -141,6 +152,7 @@ impl Standby {
             return Ok(None);
         }
         let repository = repository.context("a standby needs a repository")?.clone();
+        successor::set_aside_if_ordered(env, &config.data)?;
         let archive_end =
             if Self::needs_seed(config, env)? { seed(config, &repository, step).await? } else { Lsn::ZERO };
         if !is_standby()? {
@@ -153,7 +165,7 @@ impl Standby {
         }
         let appending = tokio::sync::Mutex::default();
         let progress = Mutex::new(Progress { archive_end, ..Progress::default() });
-        let promoted = watch::Sender::new(false);
+        let has_ended = watch::Sender::new(false);
         let named = config.timeline;
         let inner = Inner {
             env: env.clone(),
@@ -164,9 +176,11 @@ impl Standby {
             silent_max: scaled(QUIET_TIME) + Duration::from_millis(config.archive_interval_ms),
             appending,
             progress,
-            promoted,
+            has_ended,
             has_taken_over: false.into(),
             is_exercise: false.into(),
+            is_leaving: false.into(),
+            spare_bytes: config.segment_bytes.saturating_add(config.disk_reserve),
         };
         Ok(Some(Self { inner: Arc::new(inner) }))
     }
@@ -184,10 +198,10 @@ impl Standby {
         self.inner.is_exercise.load(Ordering::Relaxed)
     }
 
-    /// Waits for the promotion. Returns whether this node replaces the cluster.
-    pub(crate) async fn promoted(&self) -> bool {
+    /// Waits until the node is promoted, or must set its data aside. Returns whether this node replaces the cluster.
+    pub(crate) async fn ended(&self) -> bool {
         // The sender is never dropped before this.
-        let _ = self.inner.promoted.subscribe().wait_for(|p| *p).await;
+        let _ = self.inner.has_ended.subscribe().wait_for(|p| *p).await;
         self.inner.has_taken_over.load(Ordering::Relaxed)
     }
 
@@ -218,7 +232,7 @@ impl Standby {
         service.refuse_stale_reads(is_new);
         let mut tail = self.tail(store);
         let mut pause = POLL_INTERVAL;
-        while !*self.inner.promoted.borrow() {
+        while !*self.inner.has_ended.borrow() {
             let before = store.log().last().lsn;
             let followed = async {
                 let _appending = self.inner.appending.lock().await;
@@ -233,6 +247,8 @@ impl Standby {
                 anyhow::Ok(())
             };
             let followed = followed.await;
+            let cause = followed.as_ref().err().and_then(anyhow::Error::downcast_ref);
+            self.progress().is_superseded = matches!(cause, Some(mainstay_backup::Error::Superseded { .. }));
             let error = followed.err().map(|e| e.to_string());
             if let Some(error) = &error {
                 tracing::debug!(%error, "cannot follow the archive");
@@ -391,7 +407,10 @@ impl Standby {
     ) -> Result<(Epoch, Vec<String>), Failure> {
         let began_us = self.inner.env.clock.wall().0;
         let _appending = self.inner.appending.lock().await;
-        if *self.inner.promoted.borrow() {
+        if self.inner.is_leaving.load(Ordering::Relaxed) {
+            return Err(Failure::not_ready("this standby is restarting to follow a new timeline; try again shortly"));
+        }
+        if *self.inner.has_ended.borrow() {
             // An earlier request has done this, and the process is about to restart.
             return Ok((store.log().last().epoch.next(), Vec::new()));
         }
@@ -430,7 +449,7 @@ impl Standby {
         self.inner.is_exercise.store(is_exercise, Ordering::Relaxed);
         self.inner.events.emit(Kind::PromotedWithLoss, text);
         self.inner.has_taken_over.store(takes_over, Ordering::Relaxed);
-        self.inner.promoted.send_replace(true);
+        self.inner.has_ended.send_replace(true);
         Ok((epoch.next(), warnings))
     }
 
@@ -508,6 +527,7 @@ impl Standby {
             lag_ms: progress.current_at.map(|at| ms(at.elapsed())),
             silent_ms: progress.silent.map(ms),
             silent_max_ms: progress.writes_while_idle.then(|| ms(self.inner.silent_max)),
+            is_superseded: progress.is_superseded && progress.error.is_some(),
             last_error: progress.error.unwrap_or_default(),
             can_exercise: true,
         }
@@ -580,9 +600,11 @@ mod tests {
             silent_max: Duration::ZERO,
             appending: tokio::sync::Mutex::default(),
             progress: Mutex::default(),
-            promoted: watch::Sender::new(false),
+            has_ended: watch::Sender::new(false),
             has_taken_over: false.into(),
             is_exercise: false.into(),
+            is_leaving: false.into(),
+            spare_bytes: 0,
         };
         let standby = Standby { inner: Arc::new(inner) };
         write_atomic(&*env.fs, &data, STANDBY, NEW_STANDBY).unwrap();

@@ -365,7 +365,7 @@ async fn check_new_cluster(node: Option<ClusterFounder<'_>>) -> anyhow::Result<E
 
 async fn until_promoted(standby: Option<&Standby>) -> RestartReason {
     let Some(standby) = standby else { return std::future::pending().await };
-    if standby.promoted().await { RestartReason::Promoted } else { RestartReason::NewData }
+    if standby.ended().await { RestartReason::Promoted } else { RestartReason::NewData }
 }
 
 /// Returns this node's identity, and how it finds its cluster.

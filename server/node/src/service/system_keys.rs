@@ -68,7 +68,7 @@ pub enum SystemKey {
     Recoveries = mainstay_backup::evidence::recovery::KEY[0],
     /// The history of the recovery objectives that release 0.5.0 had not uploaded.
     Objectives = b'y',
-    /// The mode that an operator has chosen, which a promotion may have lowered.
+    /// The mode that an operator has chosen, which the cluster may lack after a promotion or a restore.
     IntendedMode = b'z',
 }
 

@@ -35,10 +35,17 @@ pub(super) struct RestoreArgs<'a> {
     pub(super) timeline: Option<TimelineId>,
     pub(super) new_cluster: bool,
     pub(super) failed_us: Option<u64>,
+    pub(super) takes_over: bool,
 }
 
-pub(super) const LATEST: RestoreArgs<'_> =
-    RestoreArgs { url: FIRST, target: Target::Latest, timeline: None, new_cluster: false, failed_us: None };
+pub(super) const LATEST: RestoreArgs<'_> = RestoreArgs {
+    url: FIRST,
+    target: Target::Latest,
+    timeline: None,
+    new_cluster: false,
+    failed_us: None,
+    takes_over: false,
+};
 
 #[derive(Debug)]
 pub(super) struct RestoreOutcome {
@@ -160,7 +167,11 @@ impl World {
 
     /// Restores to an empty disk of a machine.
     pub(super) async fn restore(self: &Arc<Self>, n: u64, args: RestoreArgs<'_>) -> RestoreOutcome {
-        let flags = [(args.new_cluster, " --new-cluster"), (args.failed_us.is_some(), " --failed-at")];
+        let flags = [
+            (args.new_cluster, " --new-cluster"),
+            (args.failed_us.is_some(), " --failed-at"),
+            (args.takes_over, " --take-over"),
+        ];
         let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
         self.tell(format!("restore {} to {} on {n}{flags}", args.url, args.target));
         let (fs, began_us) = (new_disk(), now_us());
@@ -173,11 +184,12 @@ impl World {
             self.ledger.lock().recovering_us = Some(began_us);
             let recovery = Recovery {
                 failed_us: args.failed_us,
+                takes_over: args.takes_over,
                 began_us,
                 ..Recovery::of_restore(&restored.plan, &restored.summary, now_us())
             };
             let settings = restored.plan.settings.clone().map(StoredSettings::from);
-            StoredSettings::with_objectives(settings.as_ref(), recovery).leave_in(&*fs, Path::new(DIR)).unwrap();
+            StoredSettings::add_to_recovery(settings.as_ref(), recovery).leave_in(&*fs, Path::new(DIR)).unwrap();
         }
         restored
     }

@@ -167,4 +167,9 @@ impl RepositoryOpener for Network {
         assert!(key.is_none(), "encryption does not follow a seed");
         Ok(self.world.repository(url, Some(self.from), self.env.clone()))
     }
+
+    /// A simulation has only one thread.
+    fn allows_blocking(&self) -> bool {
+        false
+    }
 }

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 
 use super::bucket::FIRST;
 use super::commands::{LATEST, RestoreArgs, has};
-use super::secs;
 use super::world::{EAST, TIMEOUT, WEST, World, new_disk, now_us, peer_addr};
+use super::{pick, secs};
 use crate::admin::PromotionResult;
 
 /// The objective of a cluster, unless its story sets another one.
@@ -59,11 +59,12 @@ impl World {
         is_clean
     }
 
-    /// Restores a cluster on other machines, starts it with or without `--take-over`, and waits until it archives.
+    /// Restores a cluster on other machines, with `--take-over` at the restore, at the start or not at all, and waits until it archives.
     pub(super) async fn replace(self: &Arc<Self>, nodes: &[u64], args: RestoreArgs<'_>, takes_over: bool) {
         nodes.iter().for_each(|n| self.replace_disk(*n, new_disk()));
-        self.restore(nodes[0], args).await;
-        self.set(nodes, &[&format!("node.take_over={takes_over}")]);
+        let at_start = takes_over && pick(&[true, false]);
+        self.restore(nodes[0], RestoreArgs { takes_over: takes_over && !at_start, ..args }).await;
+        self.set(nodes, &[&format!("node.take_over={at_start}")]);
         self.form(nodes);
         self.archived(nodes).await;
         self.tell(format!("{nodes:?} archive, {} --take-over", if takes_over { "with" } else { "without" }));

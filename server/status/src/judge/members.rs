@@ -32,7 +32,8 @@ pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {
         let text = "degraded: writes have fewer copies than intended until all nodes have caught up";
         out.push(Finding::new(Kind::Degraded, text));
     }
-    out.extend(lowered_mode(p));
+    out.extend(awaited_mode(p));
+    out.extend(awaited_zones(p));
     out.extend(p.replicas.iter().filter_map(|r| Some(replica(p, r)?.on(r.id))));
     let unreached = p.members_that_are(Part::Witness).filter(|m| !m.caught_up);
     out.extend(unreached.map(|m| {
@@ -43,14 +44,33 @@ pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {
     out
 }
 
-fn lowered_mode(p: &PrimaryFacts) -> Option<Finding> {
+fn awaited_mode(p: &PrimaryFacts) -> Option<Finding> {
     let awaited = p.awaited_mode.as_ref()?;
     let present = p.mode_text();
+    if p.awaits_restored_mode {
+        let text = format!(
+            "the restored cluster runs in mode {present}, and returns to mode {awaited} when enough nodes have caught up. To keep \
+             the present mode, run `mainstay cluster mode {present}`"
+        );
+        // An operator who restores a single node may never want others.
+        let kind = if p.members.len() > 1 { Kind::ModeLowered } else { Kind::SettingAwaited };
+        return Some(Finding::new(kind, text));
+    }
     let text = format!(
         "a promotion has lowered mode {awaited} to {present}, until enough nodes have joined. To keep the lower one, run \
          `mainstay cluster mode {present}`"
     );
     Some(Finding::new(Kind::ModeLowered, text))
+}
+
+/// A cluster that was restored in another region may never get these zones, so this is only a note.
+fn awaited_zones(p: &PrimaryFacts) -> Option<Finding> {
+    let text = format!(
+        "the restored cluster will again prefer {} for its primary, once a voter runs there. To choose other zones or none, run \
+         `mainstay cluster prefer-zones`",
+        p.awaited_zones.join(" and ")
+    );
+    (!p.awaited_zones.is_empty()).then(|| Finding::new(Kind::SettingAwaited, text))
 }
 
 /// Names the settings of a node that its cluster does not follow. A lowered mode has its own finding.

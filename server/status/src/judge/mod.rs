@@ -55,7 +55,7 @@ pub fn judge(facts: &ClusterFacts) -> Vec<Finding> {
     let mut out: Vec<_> = facts.nodes().filter_map(release::too_old).collect();
     for (addr, node) in &facts.endpoints {
         match node {
-            Ok(node) => out.extend(node::own_state(node)),
+            Ok(node) => out.extend(node::own_state(addr, node)),
             Err(why) => {
                 let member = primary.and_then(|p| p.members.iter().find(|m| m.addr == *addr));
                 let mut silent = Finding::new(Kind::NodeLost, format!("{addr} does not answer: {why}"));
@@ -99,7 +99,7 @@ fn with_transfer(mut finding: Finding, facts: &ClusterFacts) -> Finding {
 /// Returns the findings that follow from the answer of one node alone.
 #[must_use]
 pub fn judge_node(node: &NodeFacts) -> Vec<Finding> {
-    let mut out = node::own_state(node);
+    let mut out = node::own_state("ADDRESS", node);
     out.extend(node::other_cluster(node));
     out.extend(node::backup_problem(node, None));
     out.extend(node.primary().into_iter().flat_map(|primary| as_primary(node, primary)));

@@ -10,7 +10,7 @@ use crate::{Finding, HOOK_WAITS, Kind};
 /// Lag behind the archive, in milliseconds, above which a standby needs attention.
 const STANDBY_LAG_MAX_MS: u64 = 60_000;
 
-pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
+pub(super) fn own_state(addr: &str, node: &NodeFacts) -> Vec<Finding> {
     let id = node.id;
     let mut out = Vec::new();
     let kind = if node.damaged_files > 0 { Kind::DataDamaged } else { Kind::NodeInTrouble };
@@ -27,7 +27,7 @@ pub(super) fn own_state(node: &NodeFacts) -> Vec<Finding> {
     );
     out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
     out.extend(node.backup_warnings.iter().map(|what| Finding::new(Kind::BackupProblem, format!("node {id}: {what}"))));
-    out.extend(node.standby().and_then(|standby| following(node, standby)));
+    out.extend(node.standby().and_then(|standby| following(addr, node, standby)));
     out.into_iter().map(|finding| finding.on(id)).collect()
 }
 
@@ -97,10 +97,14 @@ fn remote_text(r: &RemoteTableFacts, transfer: Option<(u64, u64)>) -> String {
 }
 
 /// Checks that a standby has what is archived, and that a cluster still archives there.
-fn following(node: &NodeFacts, standby: &StandbyFacts) -> Option<Finding> {
+fn following(addr: &str, node: &NodeFacts, standby: &StandbyFacts) -> Option<Finding> {
     let (id, url) = (node.id, &standby.repository);
     let behind = |what: &str| Some(Finding::new(Kind::StandbyBehind, format!("standby {id}: {what}")));
+    let command = format!("`mainstay cluster follow-successor --node {addr}`");
     match (&standby.error, standby.lag_ms) {
+        (Some(error), _) if standby.is_superseded => {
+            return behind(&format!("{error}; to follow the new one, run {command}"));
+        }
         (Some(error), _) => return behind(error),
         (None, None) => return behind("it has not caught up with the archive yet"),
         (None, Some(ms)) if ms > STANDBY_LAG_MAX_MS => {
@@ -117,7 +121,7 @@ fn following(node: &NodeFacts, standby: &StandbyFacts) -> Option<Finding> {
         (Some(ms), Some(max)) => (ms > max).then(|| {
             let text = format!(
                 "standby {id}: nothing has been archived in {url} for {}; the cluster is down, cannot archive, or uses another \
-                 repository",
+                 repository. If it was restored, run {command}",
                 size::millis(ms)
             );
             Finding::new(Kind::ArchiveEnded, text)

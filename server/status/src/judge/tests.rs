@@ -135,7 +135,14 @@ fn remote() -> RemoteTableFacts {
 fn standby(facts: &mut ClusterFacts) -> &mut StandbyFacts {
     let (lag_ms, silent_ms, silent_max_ms) = (Some(500), Some(61_000), Some(61_000));
     let role = &mut node(facts, 1).role;
-    *role = Role::Standby(StandbyFacts { repository: "s3://r".into(), lag_ms, error: None, silent_ms, silent_max_ms });
+    *role = Role::Standby(StandbyFacts {
+        repository: "s3://r".into(),
+        lag_ms,
+        error: None,
+        is_superseded: false,
+        silent_ms,
+        silent_max_ms,
+    });
     let Role::Standby(standby) = role else { unreachable!() };
     standby
 }
@@ -231,6 +238,9 @@ const TABLE: &[Row] = &[
 
     // The cluster is as safe as its operator believes.
     (1, |f| primary(f).awaited_mode = Some("sync --min-in-sync 2".into()), &[(Kind::ModeLowered, "lowered mode sync --min-in-sync 2")]),
+    (3, |f| (primary(f).awaited_mode, primary(f).awaits_restored_mode) = (Some("sync".into()), true), &[(Kind::ModeLowered, "returns to mode sync")]),
+    (1, |f| (primary(f).awaited_mode, primary(f).awaits_restored_mode) = (Some("sync".into()), true), &[(Kind::SettingAwaited, "returns to mode sync")]),
+    (3, |f| primary(f).awaited_zones = vec!["a".into(), "b".into()], &[(Kind::SettingAwaited, "prefer a and b")]),
     (2, |f| node(f, 2).differing_settings = vec!["replication.min_in_sync=2".into()], &[(Kind::ModeDiffers, "node 2 was started with replication.min_in_sync=2")]),
     (1, |f| _ = link_with_tls(f), &[(Kind::LinkUnprotected, "link us: that cluster does not use TLS")]),
     (1, |f| link_with_tls(f).insecure = true, &[]),
@@ -259,6 +269,7 @@ const TABLE: &[Row] = &[
     (1, |f| standby(f).silent_ms = Some(61_001), &[(Kind::ArchiveEnded, "nothing has been archived in s3://r")]),
     (1, |f| standby(f).lag_ms = None, &[(Kind::StandbyBehind, "not caught up")]),
     (1, |f| standby(f).lag_ms = Some(60_001), &[(Kind::StandbyBehind, "behind the archive")]),
+    (1, |f| (standby(f).error, standby(f).is_superseded) = (Some("new".into()), true), &[(Kind::StandbyBehind, "follow-successor --node")]),
     (1, |f| standby(f).error = Some("denied".into()), &[(Kind::StandbyBehind, "denied")]),
     (1, |f| archive(f).repository.is_on_own_disk = true, &[(Kind::SameDisk, "archive is on the same disk")]),
     (1, |f| copy(f).is_on_own_disk = true, &[(Kind::SameDisk, "copy is on the same disk")]),

@@ -174,7 +174,10 @@ async fn a_restore_advises_only_on_what_the_cluster_had() {
     );
     succeed(&["cluster", "prefer-zones", "a", "--endpoints", &node.client]);
     succeed(&["user", "create", "shop", "--role", "read-write", "--endpoints", &node.client]);
-    until("the advice", restore, |said| said.contains("prefer-zones a`") && said.contains("user confirm")).await;
+    until("the advice", restore, |said| {
+        said.contains("zones again once they have a voter: a") && said.contains("user confirm")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

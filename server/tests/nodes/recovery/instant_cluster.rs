@@ -1,4 +1,4 @@
-//! After an instant restore, the empty nodes of a cluster read the same tables in the repository.
+//! After a restore, the empty nodes of a cluster read the same tables in the repository.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -62,6 +62,10 @@ struct Restored {
 
 impl Restored {
     async fn new(nodes: u64, is_encrypted: bool) -> Self {
+        Self::with(nodes, is_encrypted, &["--instant"]).await
+    }
+
+    async fn with(nodes: u64, is_encrypted: bool, restore_flags: &[&str]) -> Self {
         let (scratch, bucket, gate) = (Scratch::new(), Bucket::start(), Arc::<Gate>::default());
         let mut flags = vec!["--repository".to_owned(), bucket.url()];
         if is_encrypted {
@@ -87,7 +91,7 @@ impl Restored {
         let more = ["--take-over", "--set", "archive.test_restore_interval_s=0"];
         let mut cluster = Cluster::new(&scratch, nodes, "quorum", &[&words[..], &more].concat());
         let data = cluster.node(1).data.display().to_string();
-        succeed(&[&["restore", "--to-latest", "--instant", "--data", &data], &words[..]].concat());
+        succeed(&[&["restore", "--to-latest", "--data", &data], restore_flags, &words[..]].concat());
         for node in &mut cluster.nodes {
             node.env.push(("AWS_ACCESS_KEY_ID".to_owned(), node.id.to_string()));
             gate.nodes.lock().insert(node.id, Access::NoDownloads);
@@ -204,6 +208,22 @@ async fn three_nodes_commit_and_fail_over_before_any_has_fetched_a_table_of_an_e
     r.until_status_says("without loss (mode quorum, 3 of 3 nodes connected)").await;
     (1..=3).for_each(|id| r.allow(id, Access::Down));
     r.check_data().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_a_full_restore_empty_nodes_commit_at_once_and_fall_back_on_the_restored_node() {
+    let mut r = Restored::with(3, true, &[]).await;
+    r.cluster.start();
+    r.put("first").await;
+    r.check_data().await;
+    assert_eq!([1, 2, 3].map(|id| r.is_fetching(id)), [false, true, true]);
+    r.until_status_says("3 of 3 nodes connected, 1 complete copy").await;
+    r.fetch(2).await;
+    r.allow(3, Access::Down);
+    until("the transfer", async || r.is_fetching(3), |is_fetching| !is_fetching).await;
+    r.allow(3, Access::Open);
+    r.check_data().await;
+    r.until_points(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,6 +2,7 @@
 
 mod accidents;
 mod calibration;
+mod configured;
 mod deploys;
 mod end_to_end;
 mod evidence;

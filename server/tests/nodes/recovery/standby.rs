@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use crate::support::{
-    Scratch, TestNode, assert_same, check_refusal, json, mainstay, read_jsonl, refused, sample, succeed, system, until,
-    write_jsonl,
+    Scratch, TestNode, assert_same, check_refusal, json, mainstay, read_jsonl, refused, replaced, sample, succeed,
+    system, until, write_jsonl,
 };
 
 /// Returns the log objects in a repository, oldest first.
@@ -125,4 +125,53 @@ async fn a_standby_without_proc_is_promoted_and_tests_its_backups() {
     standby.archived("new").await;
     assert_eq!(standby.run(&["get", "old"]).stdout, b"1");
     until("a test restore", async || standby.log(), |log| log.contains("test_restore_succeeded")).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_names_the_command_with_which_it_follows_the_successor_and_keeps_its_old_data() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut old = TestNode::new(&scratch, 1, &["--repository", &bucket]);
+    old.start();
+    old.archived("kept").await;
+    succeed(&["backup", "restore-point", "good", "--endpoints", &old.client]);
+    let mut standby = TestNode::new(&scratch, 2, &["--repository", &bucket, "--standby"]);
+    standby.start();
+    old.archived("mistake").await;
+    let has = |node: &TestNode, key: &str| node.run(&["get", key, "--stale"]).status.code();
+    until("the mistake", async || has(&standby, "mistake"), |code| *code == Some(0)).await;
+    let at = standby.client.clone();
+    let follow = ["cluster", "follow-successor", "--node", &at];
+    assert!(succeed(&follow).contains("already follows") && replaced(&standby.data).is_empty());
+    let member = mainstay(&["cluster", "follow-successor", "--node", &old.client]);
+    check_refusal(&member, "a member", 1, &["not a standby"]);
+    old.kill();
+
+    let mut new = TestNode::new(&scratch, 3, &["--repository", &bucket]);
+    let data = new.data.display().to_string();
+    succeed(&["restore", "--repository", &bucket, "--data", &data, "--to-restore-point", "good", "--take-over"]);
+    new.start();
+    new.archived("new").await;
+    standby.attention(&[&format!("`mainstay {}`", follow.join(" "))]).await;
+
+    // A standby that could not start again keeps what it has.
+    let (place, hidden) = (scratch.join("bucket"), scratch.join("hidden"));
+    new.kill();
+    std::fs::rename(&place, &hidden).unwrap();
+    check_refusal(&mainstay(&follow), "no repository", 1, &["keeps its data"]);
+    std::fs::rename(&hidden, &place).unwrap();
+    new.start();
+
+    assert!(succeed(&follow).contains("follows timeline"));
+    new.archived("newer").await;
+    until("the new timeline", async || has(&standby, "newer"), |code| *code == Some(0)).await;
+    assert_eq!(["kept", "new", "mistake"].map(|key| has(&standby, key)), [Some(0), Some(0), Some(5)]);
+    standby.kill();
+    standby.start();
+    until("a healthy standby", async || standby.run(&["status"]), |out| out.status.success()).await;
+
+    let mut aside = TestNode::new(&scratch, 4, &["--repository", &bucket, "--standby", "--moved"]);
+    [aside.data] = replaced(&standby.data).try_into().unwrap();
+    aside.start();
+    until("the old data", async || has(&aside, "mistake"), |code| *code == Some(0)).await;
 }

@@ -174,7 +174,7 @@ async fn an_instant_restore_of_0d536d29_fetches_its_tables() {
     let moved = std::fs::read_to_string(&list).unwrap().replace("file:///var/lib/sample/bucket", &sample.bucket());
     std::fs::write(&list, moved).unwrap();
     let left = Recovery::left_in(&*Env::real().fs, &node.data).unwrap();
-    assert_eq!(left.instant_base.unwrap().to_string(), "01MBK29FJKJM6ZH49S33GXMZZ2");
+    assert_eq!(left.restored_base.unwrap().to_string(), "01MBK29FJKJM6ZH49S33GXMZZ2");
     node.start();
     check_records(&node.client, &expected);
     node.archived("new").await;

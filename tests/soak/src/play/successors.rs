@@ -10,7 +10,7 @@ use super::{SETTLE_TIMEOUT, World};
 use crate::cluster::{Cluster, Store, last_error};
 use crate::judge::{RestorableMoment, broken};
 use crate::node::{CLIENT_PORT, NodeRole};
-use crate::printed::{self, StartCommand};
+use crate::printed::StartCommand;
 use crate::shell::CommandOutput;
 use crate::until;
 
@@ -138,17 +138,12 @@ impl Cluster {
         })
     }
 
-    /// Lets other nodes join the successor, and sets the mode that `restore` has `said`.
-    async fn regrow(&mut self, said: &str) -> anyhow::Result<()> {
+    /// Lets other nodes join the successor.
+    async fn regrow(&mut self) -> anyhow::Result<()> {
         if self.setup.has("nodes") {
             self.join("voter")?;
             self.join("voter")?;
             self.settle(SETTLE_TIMEOUT).await?;
-        }
-        let sets_mode = |command: &&str| command.starts_with("cluster mode ") && !printed::has_placeholder(command);
-        if let Some(command) = printed::commands(said).find(sets_mode) {
-            // This may fail, because the new cluster may have too few nodes for that mode.
-            self.shell().run_printed(command).await?;
         }
         Ok(())
     }
@@ -221,7 +216,7 @@ impl World {
             cluster.check_settings(restored).await?;
         }
         let said = restored.map(|restored| restored.said).unwrap_or_default();
-        cluster.regrow(&said).await?;
+        cluster.regrow().await?;
         cluster.reconnect()?;
         cluster.load.set_steady(has_load).await;
         self.note(said);

@@ -2,8 +2,9 @@
 //! operator who reads them may believe in copies that no write gets.
 
 use mainstay_replication::policy::MaxLag;
-use mainstay_replication::rule::{CommitRule, Mode};
+use mainstay_replication::rule::Mode;
 
+use crate::archive::ModeChoice;
 use crate::config::Config;
 
 /// The settings of the section `replication` that the operator has set on this node.
@@ -25,16 +26,14 @@ impl SafetySettings {
         }
     }
 
-    /// Returns each setting that differs from the rule, as `KEY=VALUE`.
-    pub(in crate::admin) fn differences(self, rule: &CommitRule) -> Vec<String> {
-        // Only mode `sync` has a minimum.
-        let minimum = if rule.mode == Mode::Sync { rule.min_in_sync } else { 1 };
+    /// Returns each setting that differs from a mode, as `KEY=VALUE`.
+    pub(in crate::admin) fn differences(self, other: ModeChoice) -> Vec<String> {
         let loss = |accepts: bool| if accepts { "auto" } else { "never" };
         let all = [
-            self.mode.filter(|own| *own != rule.mode).map(|own| format!("mode={own}")),
-            self.min_in_sync.filter(|own| *own != minimum).map(|own| format!("min_in_sync={own}")),
-            self.max_lag.filter(|own| Some(*own) != rule.max_lag()).map(|own| format!("max_lag={own}")),
-            self.accepts_loss.filter(|own| *own != rule.policy.accepts_loss).map(|own| format!("loss={}", loss(own))),
+            self.mode.filter(|own| *own != other.copies.mode).map(|own| format!("mode={own}")),
+            self.min_in_sync.filter(|own| *own != other.copies.min_in_sync).map(|own| format!("min_in_sync={own}")),
+            self.max_lag.filter(|own| Some(*own) != other.max_lag).map(|own| format!("max_lag={own}")),
+            self.accepts_loss.filter(|own| *own != other.accepts_loss).map(|own| format!("loss={}", loss(own))),
         ];
         all.into_iter().flatten().map(|setting| format!("replication.{setting}")).collect()
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::owner::compare::compare_log;
-use mainstay_backup::owner::succession::{OperatorDecision, WaitReason};
+use mainstay_backup::owner::succession::WaitReason;
 use mainstay_backup::owner::{Claimant, Fence, SilenceTimer, Verdict, WriterInfo, WriterRole};
 use mainstay_backup::supervisor::known_repository::{RepositoryRole, recall};
 use mainstay_backup::supervisor::{StoreLog, of_store};
@@ -67,9 +67,9 @@ fn other_cluster(verdict: &Verdict) -> Option<String> {
              archiving begins a minute later"
         ),
         Verdict::Waiting(WaitReason::Decision(other)) => format!(
-            "another cluster has written to timeline {other} since this data was restored, so this node archives nothing. If this \
-             node is a clone, restore it with --new-cluster. If it replaces that cluster, stop the old nodes, and then start it with \
-             --take-over, or run `mainstay cluster promote --accept-loss --node ADDRESS`"
+            "another cluster has written to timeline {other} since this data was restored, so this node archives nothing, even \
+             after `restore --take-over`. If this node is a clone, restore it with --new-cluster. If it replaces that cluster, stop the \
+             old nodes, and then start it with `mainstay server --take-over`, or run `mainstay cluster promote --accept-loss --node ADDRESS`"
         ),
         _ => return None,
     })
@@ -223,8 +223,8 @@ impl<'a> ClaimTask<'a> {
     async fn writer(&mut self, role: WriterRole, epoch: Epoch) -> WriterInfo {
         let Self { ownership, copy, driver, store, .. } = *self;
         let (own, lineage) = (store.identity(), of_store::lineage(store).await);
-        let is_promoted = lineage.as_ref().is_some_and(|lineage| lineage.is_promoted);
-        let decision = if is_promoted { OperatorDecision::Promoted } else { ownership.decision(driver) };
+        let stored = lineage.as_ref().map(|lineage| lineage.decision).unwrap_or_default();
+        let decision = ownership.decision(driver).max(stored);
         // The node has waited for the copy once already.
         let is_new = !self.claimant.was_current() && copy.has_only_others(own.timeline);
         let in_copy = async {

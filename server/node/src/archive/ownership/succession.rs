@@ -75,7 +75,7 @@ pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
         kept_epoch: last.epoch,
         kept_until_us,
         last_sign_us,
-        ..StoredSettings::with_objectives(
+        ..StoredSettings::add_to_recovery(
             timeout(PROMOTION_TIMEOUT, StoredSettings::of(store)).await.ok().flatten().as_ref(),
             recovery,
         )
@@ -95,7 +95,8 @@ impl Ownership {
         self.status.send_if_modified(is_news);
     }
 
-    /// What the operator has said about the cluster whose data this node continues.
+    /// What the operator has told this process about the cluster whose data it continues. A decision at the restore is not included,
+    /// because only the repository shows whether it has lapsed.
     pub(super) fn decision(&self, driver: &Driver) -> OperatorDecision {
         let before = self.status.borrow().decided_after;
         match before.zip(driver.store()) {

@@ -10,7 +10,8 @@ use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
 use mainstay_replication::driver::{Driver, RoleName};
 
-use super::{BackupSettings, StoredSettings, shown, successor};
+use super::{BackupSettings, StoredSettings, shown};
+use crate::archive::IntendedMode;
 use crate::archive::ownership::{Ownership, origin_of};
 use crate::config::{COPY, REPOSITORY};
 use crate::events::{EventLog, Kind};
@@ -170,10 +171,12 @@ impl SettingsTask<'_> {
         let copy_key_id = self.settings.own.copy_key.as_ref().map(Key::id).or(known);
         let copy_key_id = copy_key_id.filter(|_| values.contains_key(COPY)).unwrap_or_default();
         let unapplied = values.keys().filter(|path| self.settings.own.lacks_policy(path)).cloned().collect();
-        let mode = cluster.configuration.as_ref().map(|c| successor::mode_arguments(&c.rule)).unwrap_or_default();
+        // A cluster that is lost before its nodes are back must not pass on the mode that it has meanwhile.
+        let rule = &cluster.configuration.as_ref()?.rule;
+        let intended = IntendedMode::read(store, rule).await.ok()?.after(rule);
+        let mode = intended.mode.to_string();
+        let preferred_zones = intended.preferred_zones(rule);
         let timeline = store.identity().timeline.0;
-        let preferred_zones =
-            cluster.configuration.as_ref().map(|c| c.rule.policy.preferred_zones.clone()).unwrap_or_default();
         let moved_us = kept.and_then(|old| old.moved_to(url, store));
         let new = StoredSettings(SettingsRecord {
             timeline,

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use mainstay_replication::rule::{CommitRule, Mode};
 use mainstay_status::format::text::shell_word;
 
 use super::{StoredSettings, policy_problem};
@@ -17,17 +16,6 @@ enum Source {
     Copy,
     /// Neither, or it is not known which one.
     Other,
-}
-
-/// Returns the arguments with which `cluster mode` sets the mode of a rule.
-pub(super) fn mode_arguments(rule: &CommitRule) -> String {
-    let mode = rule.mode;
-    match (mode, rule.policy.max_lag) {
-        (Mode::Sync, _) if rule.min_in_sync > 1 => format!("{mode} --min-in-sync {}", rule.min_in_sync),
-        (Mode::Async, Some(lag)) if rule.policy.accepts_loss => format!("{mode} --max-lag {lag} --loss auto"),
-        (Mode::Async, Some(lag)) => format!("{mode} --max-lag {lag}"),
-        _ => mode.to_string(),
-    }
 }
 
 impl StoredSettings {

@@ -65,6 +65,14 @@ impl Admin for AdminApi {
         Ok(Response::new(v1::PromoteResponse { epoch: done.epoch.0, lossy: done.lossy, notes: done.notes }))
     }
 
+    async fn follow_successor(
+        &self,
+        _: Request<v1::FollowSuccessorRequest>,
+    ) -> Result<Response<v1::FollowSuccessorResponse>, Status> {
+        let timeline = self.0.follow_successor().await.map_err(status)?;
+        Ok(Response::new(v1::FollowSuccessorResponse { timeline: timeline.to_string() }))
+    }
+
     async fn switch_over(
         &self,
         request: Request<v1::SwitchOverRequest>,

@@ -5,6 +5,7 @@ mod members;
 mod promotions;
 mod regions;
 mod reports;
+mod restored_modes;
 mod stops;
 mod takeovers;
 mod zones;

@@ -258,13 +258,3 @@ fn a_mode_that_the_operator_sets_after_a_promotion_stays() {
         assert!(!has(&w.status(&[survivor]).await, Kind::ModeLowered));
     });
 }
-
-#[test]
-fn restored_data_does_not_wait_for_the_mode_of_the_old_cluster() {
-    play(async |w| {
-        create_in(w, &["replication.mode=semi-sync:2"]).await;
-        w.cut_power(&EAST);
-        w.replace(&[4], LATEST, true).await;
-        assert!(!has(&w.status(&[4]).await, Kind::ModeLowered));
-    });
-}

@@ -181,3 +181,58 @@ fn an_operator_decides_for_a_restore_that_the_old_cluster_has_outlived() {
         assert_eq!(Some(w.try_restore(LATEST).await.unwrap().plan.timeline), w.timeline(4));
     });
 }
+
+const TAKE_OVER: RestoreArgs<'_> = RestoreArgs { takes_over: true, ..LATEST };
+
+/// Starts the restored cluster without its repository, and lets a node lead that has only joined it.
+async fn let_a_joiner_lead(w: &Arc<World>) {
+    w.set_down(FIRST, true);
+    w.form(&WEST);
+    w.put(&WEST, Committed).await;
+    sleep(secs(10)).await;
+    w.cut_power(&WEST);
+    w.start(&WEST[1..]);
+    w.put(&WEST[1..], Committed).await;
+    w.set_down(FIRST, false);
+}
+
+#[test]
+fn the_decision_at_a_restore_holds_on_any_node_and_across_restarts() {
+    play_seeds(6, async |w| {
+        w.create(&EAST, &[]).await;
+        w.cut_power(&EAST);
+        w.restore(WEST[0], TAKE_OVER).await;
+        let_a_joiner_lead(w).await;
+        let back = sim::now();
+        w.archived(&WEST[1..]).await;
+        // Without a decision, a node must see the repository work for 15 s.
+        assert!(sim::now() < back + secs(14), "the cluster has waited for {:?}", sim::now() - back);
+    });
+}
+
+#[test]
+fn the_decision_at_a_restore_lapses_on_every_node_when_the_old_cluster_writes() {
+    play_seeds(6, async |w| {
+        w.create(&EAST, &[]).await;
+        w.restore(WEST[0], TAKE_OVER).await;
+        sleep(secs(2)).await;
+        w.archived(&EAST).await;
+        let old = w.timeline(1);
+        w.cut_power(&EAST);
+        sleep(secs(2)).await;
+        let running = if pick(&[true, false]) {
+            let_a_joiner_lead(w).await;
+            &WEST[1..]
+        } else {
+            w.form(&WEST);
+            &WEST
+        };
+        sleep(secs(120)).await;
+        w.until_warned(running, &["archives nothing", "server --take-over", "cluster promote"]).await;
+        assert_eq!(Some(w.try_restore(LATEST).await.unwrap().plan.timeline), old);
+        w.kill(running);
+        w.set(&WEST, &["node.take_over=true"]);
+        w.start(&WEST);
+        w.archived(&WEST).await;
+    });
+}
