@@ -22,6 +22,9 @@ pub struct SourcedValue {
 pub const KEY_FILE_VARIABLE: &str = "MAINSTAY_KEY_FILE";
 pub(super) const KEY_FILE: &str = "archive.key_file";
 
+/// The settings that name a file which a node only reads. The data directory is not among them, so that it never moves.
+const INPUT_FILES: [&str; 6] = ["tls.cert", "tls.key", "tls.ca", "access.admin_token_file", KEY_FILE, "copy.key_file"];
+
 /// Maximum size of a configuration file in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -86,7 +89,7 @@ impl ConfigLayers {
         Ok(())
     }
 
-    /// Adds a TOML file, which overrides earlier layers.
+    /// Adds a TOML file, which overrides earlier layers. Its relative paths of certificates and keys start at its directory.
     ///
     /// # Errors
     /// `Read`, and the errors of [`ConfigLayers::add_toml`].
@@ -94,7 +97,14 @@ impl ConfigLayers {
         let name = path.display().to_string();
         let read = |source| ConfigError::Read { path: name.clone(), source };
         let text = read_bounded(path).map_err(read)?;
-        self.add_toml(&text, &name)
+        self.add_toml(&text, &name)?;
+        let origin = ValueOrigin::File(name);
+        for (key, value) in &mut self.values {
+            if INPUT_FILES.contains(key) && value.origin == origin {
+                value.text = beside(path, value.text.trim());
+            }
+        }
+        Ok(())
     }
 
     /// Adds TOML text, which overrides earlier layers. `name` is the file name for error messages.
@@ -165,6 +175,18 @@ impl ConfigLayers {
             self.values.insert(KEY_FILE, SourcedValue { text: file.to_owned(), origin });
         }
     }
+}
+
+/// Returns the path of a file that a configuration file names.
+fn beside(configuration: &Path, text: &str) -> String {
+    let written = Path::new(text);
+    let beside = configuration.with_file_name(written);
+    // Releases up to 0.8.0 looked in the working directory, and their configurations must keep working.
+    let is_only_in_working_directory = !beside.exists() && written.exists();
+    if text.is_empty() || written.starts_with("~") || is_only_in_working_directory {
+        return text.to_owned();
+    }
+    beside.display().to_string()
 }
 
 /// Returns the variable of a setting that differs from `name` only in its underscores.
@@ -278,6 +300,30 @@ mod tests {
             l.fall_back_on_key_file("shell.key");
             assert_eq!(l.text(KEY_FILE), expected, "{toml}");
         }
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the operator's files")]
+    fn keys_and_certificates_are_found_beside_the_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("f.toml");
+        let text = |key: &str, written: &str| {
+            std::fs::write(&file, format!("{key} = '{written}'")).unwrap();
+            let mut l = ConfigLayers::defaults();
+            l.add_file(&file).unwrap();
+            l.text(key).to_owned()
+        };
+        let beside = |name: &str| dir.path().join(name).display().to_string();
+        for key in INPUT_FILES {
+            assert_eq!(text(key, "keys/a"), beside("keys/a"));
+            // The last one exists in the working directory of the test.
+            for unchanged in ["", "/etc/a", "~/a", "Cargo.toml"] {
+                assert_eq!(text(key, unchanged), unchanged);
+            }
+        }
+        std::fs::write(beside("Cargo.toml"), "").unwrap();
+        assert_eq!(text(KEY_FILE, "Cargo.toml"), beside("Cargo.toml"));
+        assert_eq!(text("node.data", "data"), "data");
     }
 
     #[test]
