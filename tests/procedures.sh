@@ -49,17 +49,17 @@ paste() {
   operator "$commands"
 }
 
-# prepare HOST N: installs node N on a new machine, up to its start. Its configuration is in $WORK/HOST.toml.
+# prepare HOST N: installs node N on a new machine, up to its start. Its files are in prod/nodeN.
 prepare() {
   local home=$WORK/$1/home
   boot "$1"
   mkdir -p "$home/target/dist"
   ln "$WORK/bin/mainstay" "$home/target/dist/"
-  cp -r "$SOURCE/deploy" environment certs/{ca.crt,"node$2.crt","node$2.key",backup.key} "$home"
+  # Like `scp -r`, this follows links.
+  cp -rL "$SOURCE/deploy" "prod/node$2" "$home"
   # systemd accepts this without quotes, but a shell does not.
-  echo 'UNQUOTED=a&b(c' >>"$home/environment"
-  cp "$WORK/$1.toml" "$home/mainstay.toml"
-  paste_on "$1" $PRODUCTION useradd '/^cargo /d'
+  echo 'UNQUOTED=a&b(c' >>"$home/node$2/environment"
+  paste_on "$1" guides/deploy.md useradd '/^cargo /d'
   # The page says that `doctor` exits with 3 while peers do not run.
   paste_on "$1" $PRODUCTION 'mainstay doctor' "s/node1/node$2/g; /doctor/s/$/ || [ \$? = 3 ]/; /systemctl/d"
 }
@@ -68,7 +68,7 @@ start() { paste_on "$1" $PRODUCTION 'mainstay doctor' '/systemctl/!d'; }
 
 # request HOST KEY CURL-ARGUMENT…: sends a request of the application.
 request() {
-  curl -sS --fail-with-body --max-time 10 --cacert certs/ca.crt -H "authorization: Bearer $(cat shop.token)" "${@:3}" \
+  curl -sS --fail-with-body --max-time 10 --cacert prod/certs/ca.crt -H "authorization: Bearer $(cat shop.token)" "${@:3}" \
     "https://$1.example.com:7402/v1/kv/shop/$2"
 }
 
@@ -103,16 +103,15 @@ $2"
 step "set up production"
 ENDPOINT=$(grep -o 'http://[^&]*' <<<"$MAINSTAY_TEST_S3_URL")
 for name in my-bucket new-bucket; do on_bucket $name 'bucket.create(); bucket.Versioning().enable()'; done
-block $PRODUCTION AWS_ACCESS_KEY_ID= | sed "/KEY_ID/s|…|$AWS_ACCESS_KEY_ID|; s|…|$AWS_SECRET_ACCESS_KEY|" >environment
-echo "AWS_ENDPOINT_URL=$ENDPOINT" >>environment
-paste $PRODUCTION create-ca
+paste $PRODUCTION 'mainstay init'
+block $PRODUCTION AWS_ACCESS_KEY_ID= | sed "/KEY_ID/s|…|$AWS_ACCESS_KEY_ID|; s|…|$AWS_SECRET_ACCESS_KEY|" >>prod/environment
+echo "AWS_ENDPOINT_URL=$ENDPOINT" >>prod/environment
 for n in 1 2 3; do
-  block $PRODUCTION '[node]' | sed -E "/^(id|advertise|cert) /s/1/$n/" >"$WORK/db$n.toml"
   prepare db$n $n
   start db$n
 done
-paste $PRODUCTION MAINSTAY_ENDPOINTS=
-SHELL_SETUP=$(block $PRODUCTION MAINSTAY_ENDPOINTS= | grep -E '^(export|set) ')
+paste $PRODUCTION admin.sh
+SHELL_SETUP=$(block $PRODUCTION admin.sh | grep -F admin.sh)
 paste $PRODUCTION 'user create'
 paste $PRODUCTION --token-file
 is_served db1 db2 db3
@@ -129,10 +128,10 @@ has_three_voters
 step "certificates are renewed"
 for n in 1 2 3; do
   paste runbooks/certificate-expiring.md 'cert renew' "s/node1/node$n/; s/$/ --days 1000/"
-  cp certs/node$n.crt "$WORK/db$n/home"
+  cp prod/certs/node$n.crt "$WORK/db$n/home"
   paste_on db$n runbooks/certificate-expiring.md 'sudo install' "s/node1/node$n/"
 done
-is_renewed() { request "db$1" order/1 -w '%{certs}' | grep -F "$(sed -n 2p "certs/node$1.crt")"; }
+is_renewed() { request "db$1" order/1 -w '%{certs}' | grep -F "$(sed -n 2p "prod/certs/node$1.crt")"; }
 for n in 1 2 3; do within 60 is_renewed $n; done
 is_served db1 db2 db3
 
@@ -177,7 +176,7 @@ is_served db1 db2 db3
 
 step "a standby is promoted"
 paste guides/standby.md create-node
-block guides/standby.md '[node]' >"$WORK/standby.toml"
+block guides/standby.md '[node]' >prod/node4/mainstay.toml
 prepare standby 4
 start standby
 paste guides/standby.md until
@@ -196,7 +195,7 @@ destroy standby
 next_second
 on_bucket my-bucket 'bucket.objects.all().delete(); assert not list(bucket.objects.all())'
 next_second
-SHELL_SETUP=$(block $PRODUCTION MAINSTAY_ENDPOINTS= | grep -E '^(export|set) ')
+SHELL_SETUP=$(block $PRODUCTION admin.sh | grep -F admin.sh)
 if paste $DELETED --dry-run >"$WORK/refusal"; then exit 1; fi
 cat "$WORK/refusal"
 AT="s/03:10 UTC/$(sed -En 's/.*use --repository-at ([^ ]+Z),.*/\1/p' "$WORK/refusal" | grep .)/"

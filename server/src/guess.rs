@@ -42,7 +42,7 @@ const ADVICE: &[(&str, &str)] = &[
     ("snapshot, save, bgsave, backup save, backup now, backup run", "`mainstay backup create` takes a snapshot backup"),
     ("snapshots, backups, snapshot list, snapshot status, backup ls, backup status", BACKUPS),
     ("backup restore, snapshot restore, recover, pitr", RESTORE),
-    ("init, backup init", "`mainstay server --repository URL` creates the repository and keeps backups in it"),
+    ("backup init", "`mainstay server --repository URL` creates the repository and keeps backups in it"),
     ("check, backup check", "`mainstay backup verify` checks a repository; `mainstay scrub` checks the nodes' files"),
     ("forget, backup forget, backup rm, backup delete, backup remove", PRUNE),
     ("compact, compaction, defrag", "nodes compact their data by themselves, so there is nothing to run"),

@@ -15,7 +15,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Drills", &["drill", "demo", "bench"]),
     ("Monitoring", &["top", "events", "runbook", "incident", "report", "debug"]),
     ("Damage and repair", &["scrub", "repair", "inspect"]),
-    ("Setup and security", &["doctor", "config", "cert", "user", "generate"]),
+    ("Setup and security", &["init", "doctor", "config", "cert", "user", "generate"]),
 ];
 
 /// The heading for commands that are in no group.

@@ -12,6 +12,7 @@ mod failure;
 mod guess;
 mod help;
 mod incomplete;
+mod init;
 mod inspect;
 mod link;
 mod lock;
@@ -187,6 +188,8 @@ pub enum Command {
     /// Link clusters that all accept writes
     #[command(subcommand)]
     Link(link::LinkCommand),
+    /// Write the certificates, keys and settings of a new cluster
+    Init(init::InitArgs),
     /// Create certificates for TLS
     #[command(subcommand)]
     Cert(cert::CertCommand),
@@ -320,6 +323,7 @@ fn handles_signals(command: &Command) -> bool {
         | Command::Backup(_)
         | Command::Cluster(_)
         | Command::Link(_)
+        | Command::Init(_)
         | Command::Cert(_)
         | Command::User(_)
         | Command::Config(_)
@@ -358,6 +362,7 @@ async fn dispatch(global: &GlobalArgs, command: Command) -> anyhow::Result<Exit>
         Command::Backup(command) => backup::run(global, command).await,
         Command::Cluster(command) => cluster::run(global, command).await,
         Command::Link(command) => link::run(global, command).await,
+        Command::Init(args) => init::run(global, args),
         Command::Cert(command) => cert::run(global, command),
         Command::User(command) => user::run(global, command).await,
         Command::Config(command) => config::run(global, command),

@@ -38,6 +38,7 @@ fn needs_one_cluster(command: &Command) -> bool {
         | Command::Runbook(_)
         | Command::Restore(_)
         | Command::Demo(_)
+        | Command::Init(_)
         | Command::Cert(_)
         | Command::Config(_)
         | Command::Doctor(_)

@@ -36,7 +36,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const SLACK_US: u64 = 2_000_000;
 /// An idle cluster archives a record at least this often. So it may have lived for this long after its last known
 /// activity.
-const IDLE_US_MAX: u64 = 40_000_000;
+pub const IDLE_US_MAX: u64 = 40_000_000;
 /// Maximum time in service after which a recovery no longer counts as a mere attempt, even if no client wrote.
 const ATTEMPT_US_MAX: u64 = 24 * 3_600_000_000;
 

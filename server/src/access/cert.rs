@@ -24,6 +24,9 @@ use crate::{GlobalArgs, output};
 const DAY: Duration = Duration::from_secs(86_400);
 /// Certificates are valid a little earlier, because clocks differ.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(3600);
+/// Default lifetimes in days: of a CA, and of the certificates that it signs.
+pub(crate) const CA_DAYS: u32 = 3650;
+pub(crate) const DAYS: u32 = 730;
 /// Maximum length of a common name.
 const NAME_BYTES_MAX: usize = 64;
 
@@ -66,7 +69,7 @@ pub struct CreateCaArgs {
     #[command(flatten)]
     location: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
-    #[arg(long, value_name = "DAYS", default_value_t = 3650, value_parser = days)]
+    #[arg(long, value_name = "DAYS", default_value_t = CA_DAYS, value_parser = days)]
     days: u32,
 }
 
@@ -87,7 +90,7 @@ pub struct CreateNodeArgs {
     #[command(flatten)]
     location: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
-    #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
+    #[arg(long, value_name = "DAYS", default_value_t = DAYS, value_parser = days)]
     days: u32,
 }
 
@@ -106,7 +109,7 @@ pub struct CreateClientArgs {
     #[command(flatten)]
     location: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
-    #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
+    #[arg(long, value_name = "DAYS", default_value_t = DAYS, value_parser = days)]
     days: u32,
 }
 
@@ -124,7 +127,7 @@ pub struct RenewArgs {
     #[command(flatten)]
     location: DirArgs,
     /// How long the certificate is valid: days, or a duration such as 12w
-    #[arg(long, value_name = "DAYS", default_value_t = 730, value_parser = days)]
+    #[arg(long, value_name = "DAYS", default_value_t = DAYS, value_parser = days)]
     days: u32,
 }
 
@@ -132,8 +135,16 @@ fn days(text: &str) -> Result<u32, String> {
     parse_units(text, DAY, 1..=36_500).map(|days| days as u32)
 }
 
+/// What the certificate of a client allows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rights {
+    /// What the user with its name may do.
+    OfUser,
+    Admin,
+}
+
 #[derive(Serialize)]
-struct CreateOutput {
+pub(crate) struct CreateOutput {
     certificate: String,
     key: String,
     expires: String,
@@ -150,9 +161,14 @@ pub(crate) fn run(global: &GlobalArgs, command: CertCommand) -> anyhow::Result<E
     let is_renewal = matches!(command, CertCommand::Renew(_));
     let (created, advice) = match command {
         CertCommand::Renew(args) => (renew(&args)?, ""),
-        CertCommand::Ca(args) => (create_ca(&args)?, "\nkeep the key secret: it can create administrators"),
-        CertCommand::Node(args) => (create_node(&args)?, ""),
-        CertCommand::Client(args) => (create_client(&args)?, ""),
+        CertCommand::Ca(args) => {
+            (create_ca(&args.location.dir, args.days)?, "\nkeep the key secret: it can create administrators")
+        }
+        CertCommand::Node(args) => (create_node(&args.location.dir, &args.name, &args.host, args.days)?, ""),
+        CertCommand::Client(args) => {
+            let rights = if args.admin { Rights::Admin } else { Rights::OfUser };
+            (create_client(&args.location.dir, &args.name, rights, args.days)?, "")
+        }
     };
     output::print(global.output, &created, || {
         let day = created.expires.get(..10).unwrap_or_default();
@@ -164,29 +180,30 @@ pub(crate) fn run(global: &GlobalArgs, command: CertCommand) -> anyhow::Result<E
     Ok(Exit::Ok)
 }
 
-fn create_ca(args: &CreateCaArgs) -> anyhow::Result<CreateOutput> {
+pub(crate) fn create_ca(dir: &Path, days: u32) -> anyhow::Result<CreateOutput> {
     let key = KeyPair::generate()?;
     // CAs need different names. Otherwise, a certificate of another CA looks like a forged one of this CA.
     let mut id = mainstay_status::format::text::hex(&CertificateParams::default().key_identifier(&key));
     id.truncate(8);
-    let mut params = params(&format!("Mainstay CA {id}"), None, args.days)?;
+    let mut params = params(&format!("Mainstay CA {id}"), None, days)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.extended_key_usages.clear();
     let certificate = params.self_signed(&key)?;
-    write(&args.location.dir, "ca", &certificate.pem(), &key, args.days)
+    write(dir, "ca", &certificate.pem(), &key, days)
 }
 
-fn create_node(args: &CreateNodeArgs) -> anyhow::Result<CreateOutput> {
-    let mut params = params(&args.name, Some(NODE_UNIT), args.days)?;
-    let hosts = args.host.iter().map(|h| h.trim()).filter(|h| !h.is_empty());
+pub(crate) fn create_node(dir: &Path, name: &str, hosts: &[String], days: u32) -> anyhow::Result<CreateOutput> {
+    let mut params = params(name, Some(NODE_UNIT), days)?;
+    let hosts = hosts.iter().map(|h| h.trim()).filter(|h| !h.is_empty());
     params.subject_alt_names =
         [Tls::NODE_NAME].into_iter().chain(hosts).map(alternative_name).collect::<Result<_, _>>()?;
-    sign(&args.location.dir, &args.name, params, args.days)
+    sign(dir, name, params, days)
 }
 
-fn create_client(args: &CreateClientArgs) -> anyhow::Result<CreateOutput> {
-    sign(&args.location.dir, &args.name, params(&args.name, args.admin.then_some(ADMIN_UNIT), args.days)?, args.days)
+pub(crate) fn create_client(dir: &Path, name: &str, rights: Rights, days: u32) -> anyhow::Result<CreateOutput> {
+    let unit = (rights == Rights::Admin).then_some(ADMIN_UNIT);
+    sign(dir, name, params(name, unit, days)?, days)
 }
 
 fn renew(args: &RenewArgs) -> anyhow::Result<CreateOutput> {

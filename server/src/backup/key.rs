@@ -85,12 +85,18 @@ struct ChangeKeyOutput {
     old_key_removed: bool,
 }
 
-pub(crate) fn create(global: &GlobalArgs, args: &CreateKeyArgs) -> anyhow::Result<Exit> {
+/// Writes a new key into a file that only its owner can read. Never overwrites a file.
+pub(crate) fn create_key_file(file: &Path) -> anyhow::Result<Key> {
     let key = Key::generate()?;
-    if args.file.exists() {
-        return Err(exists(&args.file));
+    if file.exists() {
+        return Err(exists(file));
     }
-    create_file(&args.file, &format!("{}\n", key.secret_text()), 0o600)?;
+    create_file(file, &format!("{}\n", key.secret_text()), 0o600)?;
+    Ok(key)
+}
+
+pub(crate) fn create(global: &GlobalArgs, args: &CreateKeyArgs) -> anyhow::Result<Exit> {
+    let key = create_key_file(&args.file)?;
     let created = CreateKeyOutput { file: args.file.display().to_string(), key: key.id() };
     output::print(global.output, &created, || {
         format!(

@@ -55,7 +55,8 @@ fn commands_and_configuration_keys_exist() {
     }
     let checked = mainstay(&["config", "check", deploy("mainstay.toml").to_str().unwrap()]);
     assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
-    assert!(read("../docs/guides/production.md").contains(&read("mainstay.toml")), "the guide shows another file");
+    let reference = read("../docs/reference/configuration.md");
+    assert!(reference.contains(&read("mainstay.toml")), "the reference shows another file");
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod doctor;
 mod first_steps;
 mod hooks;
 mod http;
+mod init;
 mod input;
 mod inspect;
 mod lock;
