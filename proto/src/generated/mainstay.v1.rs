@@ -3221,6 +3221,9 @@ pub struct StatusResponse {
     /// The hook for a new primary has not run on this primary, because the repository fails.
     #[prost(bool, tag = "77")]
     pub hook_waits: bool,
+    /// The node listens on all addresses, and no setting says at which one others reach it.
+    #[prost(bool, tag = "78")]
+    pub lacks_address: bool,
     /// The format of the cluster's messages and files. Releases that read it can take part, so an older one can return.
     #[prost(uint32, tag = "33")]
     pub format: u32,
@@ -6813,6 +6816,9 @@ pub struct Identity {
     /// whether it is the primary, and enough nodes have followed it within the last half second
     #[prost(bool, tag = "6")]
     pub leads: bool,
+    /// whether it is the only member, and does not know at which address others reach it
+    #[prost(bool, tag = "7")]
+    pub refuses_joiners: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StopNotice {
