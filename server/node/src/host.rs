@@ -129,6 +129,8 @@ pub struct PeerIdentity {
     pub disks: Vec<DiskId>,
     /// Whether the node is the primary, and enough nodes have followed it a moment ago.
     pub leads: bool,
+    /// Whether the node lets no other node join, because it does not know its own address.
+    pub refuses_joiners: bool,
 }
 
 impl PeerIdentity {
@@ -143,6 +145,7 @@ impl PeerIdentity {
             timeline: identity.timeline,
             disks: driver.cluster().configuration.iter().flat_map(|c| c.all_members()).map(|m| m.disk).collect(),
             leads: is_primary && driver.was_followed_within(2 * Timeouts::SITE.read_lease),
+            refuses_joiners: false,
         }
     }
 }

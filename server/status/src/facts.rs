@@ -68,6 +68,8 @@ pub struct NodeFacts {
     pub(crate) other_cluster: Option<String>,
     /// The hook for a new primary has not run, because the repository fails.
     pub(crate) hook_waits: bool,
+    /// The node has other members, but does not know at which address they and the clients reach it.
+    pub(crate) lacks_address: bool,
     /// The repository that the node would use as the primary. `backup_problem` says why backups would then change or
     /// stop.
     pub(crate) repository: Option<String>,
@@ -466,6 +468,7 @@ impl NodeFacts {
             sync_time: s.sync_time_us.map(Duration::from_micros),
             other_cluster: text(&s.other_cluster),
             hook_waits: s.hook_waits,
+            lacks_address: s.lacks_address && s.members.len() > 1,
             repository: s.archive.as_ref().and_then(|a| text(&a.repository)),
             backup_problem: text(&s.backup_problem),
             backup_warnings: s.backup_warnings.clone(),

@@ -102,6 +102,8 @@ kinds! {
     UsersSuspended = "users_suspended", Warning, None;
     /// The nodes have different settings for access.
     AccessDiffers = "access_differs", Warning, None;
+    /// A member listens on all addresses, and does not know at which one others reach it.
+    AddressUnknown = "address_unknown", Warning, None;
     /// The clocks of two nodes differ.
     ClocksDiffer = "clocks_differ", Warning, Some("clocks-differ");
     /// The time of the cluster differs from the clocks of its machines.

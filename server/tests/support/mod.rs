@@ -96,6 +96,8 @@ pub struct TestNode {
     pub peer: String,
     /// The HTTP address. It avoids the default port, which a node of another test would take once this one ends.
     pub http: String,
+    /// Whether the node listens on `0.0.0.0`, with the ports of the addresses above.
+    pub listens_on_all: bool,
     pub data: PathBuf,
     /// Flags in addition to the ID, the addresses and the data directory.
     pub args: Vec<String>,
@@ -119,6 +121,7 @@ impl TestNode {
             client: format!("127.0.0.1:{}", free_port()),
             peer: format!("127.0.0.1:{}", free_port()),
             http: format!("127.0.0.1:{}", free_port()),
+            listens_on_all: false,
             data: scratch.join(&format!("node{id}")),
             args: args.iter().map(|a| (*a).to_owned()).collect(),
             env: Vec::new(),
@@ -134,8 +137,10 @@ impl TestNode {
         let mut words = self.under.iter().map(AsRef::as_ref).chain([self.binary.as_os_str()]);
         let mut c = Command::new(words.next().unwrap());
         c.args(words).envs(stores::no_cloud()).envs(self.env.iter().cloned());
-        c.args(["server", "--node-id", &self.id.to_string(), "--listen", &self.client, "--peer-listen", &self.peer]);
-        c.args(["--http-listen", &self.http]).arg("--data").arg(&self.data).args(&self.args);
+        let ip = if self.listens_on_all { "0.0.0.0:" } else { "127.0.0.1:" };
+        let [client, peer, http] = [&self.client, &self.peer, &self.http].map(|addr| addr.replace("127.0.0.1:", ip));
+        c.args(["server", "--node-id", &self.id.to_string(), "--listen", &client, "--peer-listen", &peer]);
+        c.args(["--http-listen", &http]).arg("--data").arg(&self.data).args(&self.args);
         c
     }
 

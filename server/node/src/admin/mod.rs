@@ -84,6 +84,8 @@ pub struct Node {
     pub configuration: Arc<HashMap<String, String>>,
     /// Where this node and the others serve HTTP and the etcd API.
     pub addresses: Arc<AddressBook>,
+    /// Whether the node listens on all addresses, and does not know at which one others reach it.
+    lacks_address: bool,
     /// The node's certificate, if it uses TLS.
     pub tls: Option<Arc<Tls>>,
     /// Whether the node checks users.
@@ -100,6 +102,8 @@ pub struct Node {
 pub struct Endpoints {
     /// The URLs of its ports.
     pub addresses: PortUrls,
+    /// Whether it listens on all addresses, and does not know at which one others reach it.
+    pub lacks_address: bool,
     /// Its certificate, if it uses TLS.
     pub tls: Option<Arc<Tls>>,
     /// The token of `access.admin_token_file`.
@@ -118,7 +122,7 @@ impl Node {
         driver: Arc<Driver>,
         service: Service,
         archive: Archive,
-        Endpoints { addresses, tls, admin_token }: Endpoints,
+        Endpoints { addresses, lacks_address, tls, admin_token }: Endpoints,
     ) -> Self {
         service.refuse_stale_reads(archive.standby().is_some());
         Self {
@@ -136,6 +140,7 @@ impl Node {
             host: Arc::new(host.clone()),
             configuration: Arc::new(config.values()),
             addresses: Arc::new(AddressBook::new(addresses, tls.clone())),
+            lacks_address,
             tls,
             checks_users: config.checks_users(),
             safety_settings: report::SafetySettings::of(config),
@@ -151,9 +156,16 @@ impl Node {
         ChannelPool::to_client_ports(self.tls.clone(), self.admin_token.clone())
     }
 
+    /// Whether this node is the only member, and a node that joined could not reach it.
+    #[must_use]
+    pub fn refuses_joiners(&self) -> bool {
+        self.lacks_address && self.driver.cluster().configuration.as_ref().is_some_and(|c| c.rule.members.len() == 1)
+    }
+
     /// Returns the status of this node.
     pub async fn report(&self) -> v1::StatusResponse {
         let mut status = report::report(self).await;
+        status.lacks_address = self.lacks_address;
         status.checks_users = Some(self.checks_users);
         status.default_roles = self.default_roles.to_string();
         status.may_be_test_restore = self.archive.ownership.may_be_test(&self.driver);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mainstay_engine::limits::Options;
 
+mod announced;
 mod hook;
 mod loss_bound;
 mod origin;
@@ -17,6 +18,7 @@ mod shared;
 mod sources;
 mod syntax;
 
+pub use announced::AnnouncedAddresses;
 pub use hook::{EventFilter, Hook};
 pub use loss_bound::{check_bound, check_max_lag, parse_loss, parse_max_lag};
 pub use origin::ValueOrigin;

@@ -119,7 +119,7 @@ settings! {
     /// address for clients of etcd, IP:PORT, or only IP for port 2379; off by default
     "listen.etcd", flag("etcd-listen", "IP:PORT")
         => config.etcd_listen: Option<SocketAddr> = optional(address_or_ip(2379));
-    /// host name or IP that others use to reach this node, if it listens on 0.0.0.0
+    /// host name or IP that others use to reach this node, if it listens on 0.0.0.0; default: its host in node.peers
     "listen.advertise", flag("advertise", "HOST") => config.advertise: Option<String> = optional(plain());
     /// allow listening beyond loopback without TLS or authentication
     "listen.insecure" = "false", switch("insecure") => config.insecure: bool = plain();

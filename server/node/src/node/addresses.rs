@@ -1,6 +1,7 @@
 //! Explains why a node finds no cluster at the addresses in `--peers` and `--join`.
 //!
-//! No finding ends the node: the others may still be starting, and some networks do not let a node reach its own address.
+//! No answer ends the node: the others may still be starting, and some networks do not let a node reach its own address.
+//! Only a new node that does not know its own address refuses to start.
 
 use std::net::SocketAddr;
 
@@ -8,8 +9,21 @@ use futures::future::join_all;
 use mainstay_replication::core::Timeouts;
 use mainstay_replication::driver::Driver;
 
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::host::{IdentifyError, PeerClient, PeerIdentity};
+
+/// Decides whether a node may start although it does not know its address. A member may, so that an upgrade does not stop it.
+pub(super) fn check_without_address(config: &Config, is_member: bool) -> Result<(), ConfigError> {
+    let what = "this node listens on all addresses, and does not know at which one others reach it";
+    let entry = if config.peers.is_empty() { "" } else { ", or put that host into its entry in --peers" };
+    let advice = format!("start it with --advertise HOST (listen.advertise){entry}");
+    let has_others = config.peers.len() > 1 || !config.join.is_empty();
+    if has_others && !is_member {
+        return Err(ConfigError::Missing(format!("{what}, so it cannot join a cluster; {advice}")));
+    }
+    tracing::warn!("{what}; for a cluster of several nodes, {advice}");
+    Ok(())
+}
 
 /// The addresses that a node was started with.
 pub(super) struct NodeAddresses<'a> {
@@ -72,6 +86,9 @@ impl NodeAddresses<'_> {
             join_all(named.map(|(id, addr)| async move { (id, addr, self.ask(addr).await) })).await
         {
             let what = match (answer, id) {
+                (Ok(s), _) if s.refuses_joiners => {
+                    "lets no node join, because it does not know its own address: restart that node with --advertise HOST".to_owned()
+                }
                 // One member is enough to join.
                 (Ok(s), _) if !s.disks.is_empty() => return None,
                 (Ok(s), _) if s.is_self => "is this node itself".to_owned(),

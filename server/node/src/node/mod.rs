@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Endpoints, Node};
 use crate::archive::{self, ANSWER_TIMEOUT, Archive, Standby};
-use crate::config::Config;
+use crate::config::{AnnouncedAddresses, Config};
 use crate::directory;
 use crate::events::Kind;
 use crate::host::Host;
@@ -151,6 +151,11 @@ impl<'a> RunningNode<'a> {
         };
         let own_addr = settings.core_options.addr.clone();
         let driver = within(&launch.runtime, || Driver::new(env.clone(), settings, launch.transport))?;
+        if launch.endpoints.lacks_address {
+            // A member that has set its data aside has forgotten its cluster for a moment.
+            let has_set_data_aside = launch.restart.is_some() || heal::is_repair(config, &host.env);
+            addresses::check_without_address(config, has_set_data_aside || driver.cluster().configuration.is_some())?;
+        }
         let (identity, peers) = (Identity::read(&env, &config.data)?, &*host.peers);
         let data_check = DataDirectoryCheck {
             config,
@@ -370,15 +375,12 @@ async fn until_promoted(standby: Option<&Standby>) -> RestartReason {
 
 /// Returns this node's identity, and how it finds its cluster.
 fn replication_start(config: &Config, launch: &LaunchOptions, env: &Env, is_standby: bool) -> CoreOptions {
-    let host = |addr: SocketAddr| match &config.advertise {
-        Some(host) => format!("{host}:{}", addr.port()),
-        None => addr.to_string(),
-    };
+    let announced = AnnouncedAddresses { config, bound_client: launch.client_addr, bound_peer: launch.peer_addr };
     let join = config.join.iter().map(|addr| (NodeId(0), addr.clone()));
     CoreOptions {
         node: NodeId(config.node_id),
-        addr: config.peers.get(&config.node_id).cloned().unwrap_or_else(|| host(launch.peer_addr)),
-        client_addr: host(launch.client_addr),
+        addr: announced.peer(),
+        client_addr: announced.client(),
         zone: config.zone.clone().unwrap_or_default(),
         contacts: config.peers.iter().map(|(id, addr)| (NodeId(*id), addr.clone())).chain(join).collect(),
         part: config.part,

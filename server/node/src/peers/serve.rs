@@ -6,7 +6,8 @@ use std::time::Duration;
 use mainstay_backup::RateLimiter;
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_server::Peer;
-use mainstay_replication::driver::{CheckpointPart, Driver};
+use mainstay_replication::core::{Envelope, Message};
+use mainstay_replication::driver::{CheckpointPart, Driver, SenderInfo};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -36,6 +37,16 @@ fn malformed(e: impl ToString) -> Status {
     Status::invalid_argument(e.to_string())
 }
 
+impl PeerApi {
+    fn receive(&self, letter: Envelope, sender: SenderInfo) {
+        // The joiner learns the reason from `identify`. All other messages pass, because the checks for a second cluster need them.
+        if matches!(letter.message, Message::Join { .. }) && self.node.refuses_joiners() {
+            return;
+        }
+        self.driver.receive(letter, sender);
+    }
+}
+
 #[tonic::async_trait]
 impl Peer for PeerApi {
     type DeliverAllStream = BoxStream<v1::Delivered>;
@@ -44,7 +55,7 @@ impl Peer for PeerApi {
 
     async fn deliver(&self, request: Request<v1::Letter>) -> Result<Response<v1::Delivered>, Status> {
         let (letter, sender) = wire::decode_envelope(request.into_inner()).map_err(malformed)?;
-        self.driver.receive(letter, sender);
+        self.receive(letter, sender);
         Ok(Response::new(v1::Delivered {}))
     }
 
@@ -52,10 +63,10 @@ impl Peer for PeerApi {
         &self,
         request: Request<Streaming<v1::Letter>>,
     ) -> Result<Response<Self::DeliverAllStream>, Status> {
-        let driver = Arc::clone(&self.driver);
+        let api = self.clone();
         let errors = request.into_inner().filter_map(move |letter| {
             match letter.map(wire::decode_envelope) {
-                Ok(Ok((letter, sender))) => driver.receive(letter, sender),
+                Ok(Ok((letter, sender))) => api.receive(letter, sender),
                 // A newer node may have more kinds of messages.
                 Ok(Err(error)) => tracing::debug!(%error, "ignored a message from a node"),
                 Err(status) => return Some(Err(status)),
@@ -75,6 +86,7 @@ impl Peer for PeerApi {
             timeline: own.timeline.0,
             disks: own.disks.iter().map(|disk| disk.0).collect(),
             leads: own.leads,
+            refuses_joiners: self.node.refuses_joiners(),
         }))
     }
 

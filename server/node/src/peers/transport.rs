@@ -127,6 +127,7 @@ impl GrpcTransport {
             timeline: TimelineId(answer.timeline),
             disks: answer.disks.into_iter().map(DiskId).collect(),
             leads: answer.leads,
+            refuses_joiners: answer.refuses_joiners,
         })
     }
 }

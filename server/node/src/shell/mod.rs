@@ -169,6 +169,7 @@ impl Shell {
             peer_addr: listeners.peer_addr,
             endpoints: Endpoints {
                 addresses: listeners.addresses(config),
+                lacks_address: listeners.announced(config).lacks_host(),
                 tls: tls.clone(),
                 admin_token: admin_token.clone(),
             },

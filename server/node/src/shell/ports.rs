@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 use super::servers::ServerContext;
-use crate::config::{Config, KEYS};
+use crate::config::{AnnouncedAddresses, Config, KEYS};
 use crate::directory;
 use crate::limits::Limit;
 use crate::net::{ConnectionLimiter, H2, HTTP1, Listener, PortOptions, PortUrls, Tls};
@@ -150,16 +150,16 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
+    pub(super) const fn announced<'a>(&self, config: &'a Config) -> AnnouncedAddresses<'a> {
+        AnnouncedAddresses { config, bound_client: self.client_addr, bound_peer: self.peer_addr }
+    }
+
     /// Returns the URLs at which clients reach this node.
     pub(super) fn addresses(&self, config: &Config) -> PortUrls {
-        let host = |addr: SocketAddr| match &config.advertise {
-            Some(host) if !addr.ip().is_loopback() => format!("{host}:{}", addr.port()),
-            _ if addr.ip().is_unspecified() => SocketAddr::new(self.client_addr.ip(), addr.port()).to_string(),
-            _ => addr.to_string(),
-        };
+        let announced = self.announced(config);
         let secure = if config.tls.is_some() { "s" } else { "" };
         let urls = self.open.iter().filter_map(|(entry, addr, _)| {
-            Some((entry.name().to_owned(), Some(format!("{}{secure}://{}", entry.scheme?, host(*addr)))))
+            Some((entry.name().to_owned(), Some(format!("{}{secure}://{}", entry.scheme?, announced.other(*addr)))))
         });
         PortUrls(urls.collect())
     }

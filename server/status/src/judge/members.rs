@@ -1,5 +1,7 @@
 //! The rules for the members of a cluster: it must survive as many failures as they and its mode allow.
 
+use std::net::SocketAddr;
+
 use mainstay_replication::rule::Part;
 use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
@@ -41,7 +43,15 @@ pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {
     }));
     out.extend(p.broken_connections.iter().map(|pair| broken_connection(p, *pair)));
     out.extend(redundancy(p));
+    let unreachable = p.members.iter().filter(|m| p.members.len() > 1 && has_unspecified_address(m));
+    out.extend(unreachable.map(|m| super::node::unknown_address(m.id)));
     out
+}
+
+/// Whether a member has announced an address such as `0.0.0.0`, as releases up to 0.8.0 do.
+fn has_unspecified_address(member: &MemberFacts) -> bool {
+    let is_unspecified = |addr: &str| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_unspecified());
+    is_unspecified(&member.addr) || is_unspecified(&member.peer_addr)
 }
 
 fn awaited_mode(p: &PrimaryFacts) -> Option<Finding> {

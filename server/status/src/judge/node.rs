@@ -25,10 +25,18 @@ pub(super) fn own_state(addr: &str, node: &NodeFacts) -> Vec<Finding> {
             .iter()
             .map(|r| Finding::new(Kind::DataRemote, format!("node {id}: {}", remote_text(r, node.transfer)))),
     );
+    out.extend(node.lacks_address.then(|| unknown_address(id)));
     out.extend(node.hook_waits.then(|| Finding::new(Kind::HookWaits, format!("node {id}: {HOOK_WAITS}"))));
     out.extend(node.backup_warnings.iter().map(|what| Finding::new(Kind::BackupProblem, format!("node {id}: {what}"))));
     out.extend(node.standby().and_then(|standby| following(addr, node, standby)));
     out.into_iter().map(|finding| finding.on(id)).collect()
+}
+
+pub(super) fn unknown_address(id: u64) -> Finding {
+    let text = format!(
+        "node {id} listens on all addresses, and does not know at which one others reach it; restart it with --advertise HOST"
+    );
+    Finding::new(Kind::AddressUnknown, text).on(id)
 }
 
 fn low_memory(id: u64, needed_bytes: u64) -> Finding {

@@ -250,6 +250,10 @@ const TABLE: &[Row] = &[
     // Applications can work.
     (1, |f| node(f, 1).hook_waits = true, &[(Kind::HookWaits, "cluster promote --accept-loss")]),
     (1, |f| primary(f).suspended_users = ReportedValue::Known(2), &[(Kind::UsersSuspended, "2 users are suspended")]),
+    (2, |f| node(f, 2).lacks_address = true, &[(Kind::AddressUnknown, "node 2 listens on all addresses")]),
+    (2, |f| primary(f).members[1].addr = "0.0.0.0:7400".into(), &[(Kind::AddressUnknown, "--advertise")]),
+    (2, |f| primary(f).members[0].peer_addr = "[::]:7401".into(), &[(Kind::AddressUnknown, "node 1 listens")]),
+    (1, |f| primary(f).members[0].addr = "0.0.0.0:7400".into(), &[]),
     (2, |f| node(f, 2).checks_users = Some(false), &[(Kind::AccessDiffers, "open to everybody")]),
     (2, |f| node(f, 2).default_roles = Some("a".into()), &[(Kind::AccessDiffers, "node 1 has none, node 2 has a;")]),
     (2, |f| primary(f).clocks = Some(v1::ClockDifference { difference_ms: 1000, ahead: 2, behind: 1 }), &[]),

@@ -1,5 +1,6 @@
 //! Commit modes, failovers, changes of the members, and disks that fail.
 
+mod announcing;
 mod bounded_loss;
 mod checksums;
 mod clocks;
