@@ -22,6 +22,8 @@ impl Caller {
     #[must_use]
     pub fn visible_callers(&self) -> VisibleCallers {
         match (self.find_permissions(), self.user()) {
+            // A restore may have brought back a user that an administrator had deleted.
+            _ if self.is_suspended() => VisibleCallers::None,
             (Ok(permissions), _) if permissions.prefixes.is_empty() => VisibleCallers::All,
             (Ok(_), Some(user)) => VisibleCallers::Own(user.to_owned()),
             _ => VisibleCallers::None,

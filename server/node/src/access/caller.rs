@@ -1,6 +1,7 @@
 //! The sender of a request, and what it may do.
 
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
 use mainstay_proto::v1::Quota;
@@ -8,10 +9,14 @@ use mainstay_status::format::text::escaped;
 
 use super::audit::AuditEntry;
 use super::meter::{CallerId, MeterHandle};
-use super::{AccessGate, Action, Credential, KeyScope, Permissions, Role};
+use super::users::UserRights;
+use super::{AccessGate, Action, Credential, KeyScope, Permissions, Role, SUSPENDED};
 use crate::net::{CallerCertificate, CertificateKind, Connection};
 use crate::service::traffic::RequestSender;
 use crate::service::{Code, Failure, RetryClass};
+
+/// The only request that a suspended monitor may send. Without it, the alerts would be blind during a recovery.
+const METRICS: &str = "/metrics";
 
 #[derive(Clone, Debug)]
 enum Identity {
@@ -47,6 +52,8 @@ struct Notes {
     detail: OnceLock<String>,
     /// The user and its quota at the first check.
     user: OnceLock<(CallerId, Quota)>,
+    /// Whether a check has let the user in although it is suspended.
+    is_suspended: AtomicBool,
 }
 
 /// Returns the hash under which a token is stored. A token is random and has 256 bits, so that nobody can try all of them,
@@ -170,9 +177,21 @@ impl Caller {
             Identity::Unknown => return Err(unauthenticated("the request needs a client certificate or a token")),
         };
         let default = self.gate.0.certificate_role.filter(|_| matches!(self.identity, Identity::Certificate(_)));
-        let permissions = accounts.permissions(&name, default)?;
+        let permissions = match accounts.rights(&name, default)? {
+            UserRights::Active(permissions) => permissions,
+            UserRights::Suspended { is_monitor: true } if self.route == METRICS => {
+                self.notes.is_suspended.store(true, Relaxed);
+                Permissions { role: Role::Monitor, ..Permissions::ALL }
+            }
+            UserRights::Suspended { .. } => return Err(unauthenticated(SUSPENDED)),
+        };
         self.notes.user.get_or_init(|| (CallerId::User(name), permissions.quota));
         Ok(permissions)
+    }
+
+    /// Whether a check has let the caller in although it is suspended.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.notes.is_suspended.load(Relaxed)
     }
 
     /// Returns the name of the user that the first check has found.

@@ -132,6 +132,16 @@ impl UserTable {
     }
 }
 
+/// What a user may do.
+#[derive(Debug)]
+pub(super) enum UserRights {
+    Active(Permissions),
+    /// The user is from an earlier timeline, and no administrator has confirmed it yet.
+    Suspended {
+        is_monitor: bool,
+    },
+}
+
 /// Reads and changes the users of the cluster, as far as this node knows them. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct AccountManager {
@@ -176,23 +186,24 @@ impl AccountManager {
         Ok(found.and_then(|envelope| Value::decode(&envelope).ok()?.data.try_into().ok()))
     }
 
-    /// Returns what a user may do, as far as this node knows. A name without a user has the role `default`.
+    /// Returns a user's rights, as far as this node knows. A name without a user has the role `default`.
     ///
     /// # Errors
-    /// `Unauthenticated` if there is no such user, or the user is suspended. This node has no data, or reading failed.
-    pub fn permissions(&self, name: &str, default: Option<Role>) -> Result<Permissions, Failure> {
+    /// `Unauthenticated` if there is no such user. This node has no data, or reading failed.
+    pub(super) fn rights(&self, name: &str, default: Option<Role>) -> Result<UserRights, Failure> {
         let found = self.service.system_value(&key(USER, name.as_bytes()))?;
         if let Some(role) = default.filter(|_| found.is_none()) {
-            return Ok(Permissions { role, ..Permissions::ALL });
+            return Ok(UserRights::Active(Permissions { role, ..Permissions::ALL }));
         }
         let denied = |text: String| Failure::new(Code::Unauthenticated, RetryClass::NeverRetry, text);
         let user: User = decode(&found.ok_or_else(|| denied(format!("there is no user {name:?}")))?)?;
         if user.timeline != self.service.timeline()?.0 {
-            return Err(denied(SUSPENDED.to_owned()));
+            return Ok(UserRights::Suspended { is_monitor: user.role == Role::Monitor.as_str() });
         }
         let role = Role::parse(&user.role).ok_or_else(|| denied(format!("this version has no role {}", user.role)))?;
         let quota = user.quota.unwrap_or_default();
-        Ok(Permissions { role, prefixes: user.prefixes.into_iter().map(Into::into).collect(), quota })
+        let prefixes = user.prefixes.into_iter().map(Into::into).collect();
+        Ok(UserRights::Active(Permissions { role, prefixes, quota }))
     }
 
     /// Returns all users and tokens.

@@ -366,3 +366,53 @@ async fn a_restore_suspends_users_until_they_are_confirmed() {
     app.get("key").await.unwrap();
     until("the end of the outage", recovery, |r| r["rto"]["ms"].is_u64()).await;
 }
+
+#[tokio::test]
+async fn a_suspended_monitor_reads_only_the_metrics_and_sees_no_caller() {
+    let scratch = Scratch::new();
+    let mut place = Place::new(&scratch);
+    let bucket = scratch.bucket();
+    place.node.stop();
+    place.node.args.extend(["--repository".to_owned(), bucket.clone()]);
+    place.node.start();
+    until("a primary", || place.admin.get("key"), Result::is_ok).await.unwrap();
+    let token = async |name: &str, role: &str| {
+        place.admin.create_user(name, role, &[], false).await.unwrap();
+        place.admin.create_token(name).await.unwrap().token
+    };
+    let monitor = token("prometheus", "monitor").await;
+    let revoked = token("former", "monitor").await;
+    let others = [token("billing", "read-only").await, token("alice", "admin").await, "mainstay_0".to_owned(), revoked];
+    place.admin.revoke_tokens("former").await.unwrap();
+    place.run(&["cert", "create-client", "prometheus", "--dir", place.certs.to_str().unwrap()]);
+    place.run(&["backup", "create"]);
+    place.admin.wait_archived().await.unwrap();
+    place.node.stop();
+
+    place.node.data = scratch.join("restored");
+    succeed(&["restore", "--to-latest", "--repository", &bucket, "--data", place.node.data.to_str().unwrap()]);
+    place.node.args.push("--take-over".to_owned());
+    place.node.start();
+    until("a primary", || place.admin.get("key"), Result::is_ok).await.unwrap();
+    place.user("newcomer", "read-only", &[]).await.get("key").await.unwrap();
+    let authorization = format!("authorization: Bearer {monitor}");
+    let scrape = || secure(&place.node.http, &place.certs, None, "GET /metrics", &[&authorization, "host: node"], "");
+
+    let (code, metrics) = scrape();
+    assert_eq!(code, 200, "{metrics}");
+    assert!(metrics.contains("users_suspended"), "{metrics}");
+    for name in ["caller=", "newcomer", "billing", "alice", "prometheus"] {
+        assert!(!metrics.contains(name), "{name}: {metrics}");
+    }
+    assert_eq!(http_as(&place, "/metrics", None, Some("prometheus")), 200);
+    for path in ["/v1/cluster", "/v1/events", "/v1/trend", "/v1/backups", "/v1/kv/key", "/metrics/../v1/cluster"] {
+        assert_eq!(http(&place, path, Some(&monitor)), 401, "{path}");
+    }
+    refused("the status", "UNAUTHENTICATED", place.client(Some(&monitor)).status(&place.node.client).await);
+    for token in others.iter().map(|token| Some(token.as_str())).chain([None]) {
+        assert_eq!(http(&place, "/metrics", token), 401);
+    }
+
+    place.run(&["user", "confirm", "--yes"]);
+    assert!(scrape().1.contains("caller=\"newcomer\""));
+}
