@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Times the procedures of the runbook all-nodes-lost. Needs Bash 5, mainstay in PATH, and the ports 7410 to 7432.
+# Times the runbook all-nodes-lost for three nodes, with --instant, and for one node. Needs Bash 5, mainstay in PATH, and the ports 7410 to 7432.
 # Usage: benches/all-nodes-lost.sh MIB [ROUNDS]
 set -euo pipefail
 mib=${1:?give the size of the data in MiB, such as 1024}
@@ -15,7 +15,7 @@ repository=file://$dir/bucket
 
 # serve ID [FLAG…]
 serve() {
-  mainstay server --node-id "$1" --data "data/$1" --repository "$repository" --take-over \
+  mainstay server --node-id "$1" --data "data/$1" --repository "$repository" \
     --listen "127.0.0.1:74${1}0" --peer-listen "127.0.0.1:74${1}1" --http-listen "127.0.0.1:74${1}2" "${@:2}" >>log 2>&1 &
 }
 
@@ -35,7 +35,7 @@ recover() {
   local restored written
   rm -rf data bucket && cp -Rp original bucket && sync
   begun=${EPOCHREALTIME/[.,]/}
-  mainstay restore --to-latest --data data/1 --repository "$repository" "${@:2}" >last 2>&1 || { cat last; exit 1; }
+  mainstay restore --to-latest --take-over --data data/1 --repository "$repository" "${@:2}" >last 2>&1 || { cat last; exit 1; }
   restored=$(elapsed)
   if [ "$1" = alone ]; then serve 1; else for id in 1 2 3; do serve $id --peers $peers; done; fi
   retry mainstay put first 1 --timeout 1s

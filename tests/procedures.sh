@@ -49,8 +49,8 @@ paste() {
   operator "$commands"
 }
 
-# prepare HOST N: installs node N on a new machine, up to its start. Its files are in prod/nodeN.
-prepare() {
+# install_mainstay HOST N: installs the binary on a new machine, and copies the folder prod/nodeN there.
+install_mainstay() {
   local home=$WORK/$1/home
   boot "$1"
   mkdir -p "$home/target/dist"
@@ -60,6 +60,11 @@ prepare() {
   # systemd accepts this without quotes, but a shell does not.
   echo 'UNQUOTED=a&b(c' >>"$home/node$2/environment"
   paste_on "$1" guides/deploy.md useradd '/^cargo /d'
+}
+
+# prepare HOST N: installs node N on a new machine, up to its start.
+prepare() {
+  install_mainstay "$1" "$2"
   # The page says that `doctor` exits with 3 while peers do not run.
   paste_on "$1" $PRODUCTION 'mainstay doctor' "s/node1/node$2/g; /doctor/s/$/ || [ \$? = 3 ]/; /systemctl/d"
 }
@@ -145,19 +150,35 @@ is_served db1 db2 db3
 
 step "all nodes are lost, except for the old data of one"
 LOST=runbooks/all-nodes-lost.md
+has_old_mode() { operator 'mainstay status -o json' | tr -d ' \r\n' | grep -E '"mode":"sync".*"min_in_sync":2'; }
+operator 'mainstay cluster mode sync --min-in-sync 2; mainstay backup create'
 is_archived
 destroy db1 db3
-prepare db1 1
-prepare db3 3
+for n in 1 3; do install_mainstay db$n $n; done
 for n in 1 2 3; do paste_on db$n $LOST 'systemctl stop'; done
+for n in 1 3; do paste_on db$n $LOST 'sudo install' "s/node1/node$n/g"; done
 paste_on db3 $LOST 'mainstay restore'
-for n in 1 2 3; do paste_on db$n $LOST 'systemctl start'; done
+for n in 1 2 3; do paste_on db$n $LOST 'systemctl enable'; done
 paste $LOST 'user confirm'
-for n in 1 2 3; do paste_on db$n $LOST 'sed -i'; done
 is_served db1 db2 db3
 paste $LOST until
+has_old_mode
 operator 'mainstay report audit'
 has_three_voters
+
+step "all nodes are lost, and the operator follows the runbook of the previous release"
+is_archived
+for n in 1 2 3; do paste_on db$n $LOST 'systemctl stop'; done
+paste_on db1 $LOST 'mainstay restore' \
+  's|--config .*|--to-latest --data /var/lib/mainstay/data --repository s3://my-bucket/prod --key-file /etc/mainstay/backup.key|'
+for n in 1 2 3; do
+  on db$n sh -ec 'echo MAINSTAY__NODE__TAKE_OVER=true | sudo tee -a /etc/mainstay/environment; sudo systemctl start mainstay'
+done
+paste $LOST 'user confirm'
+for n in 1 2 3; do on db$n sudo sed -i /^MAINSTAY__NODE__TAKE_OVER=/d /etc/mainstay/environment; done
+is_served db1 db2 db3
+paste $LOST until
+operator 'mainstay cluster mode sync --min-in-sync 2'
 
 step "all nodes are lost, and at first only one machine is ready"
 is_archived
@@ -165,13 +186,14 @@ destroy db1 db2 db3
 prepare db2 2
 paste_on db2 $LOST 'systemctl stop'
 paste_on db2 $LOST 'mainstay restore'
-paste_on db2 $LOST MAINSTAY__NODE__PEERS
+paste_on db2 guides/restore.md MAINSTAY__NODE__PEERS
+paste_on db2 $LOST 'systemctl enable'
 paste $LOST 'user confirm'
-paste_on db2 $LOST 'sed -i'
 is_served db2
 for n in 1 3; do prepare db$n $n; start db$n; done
 within 120 has_three_voters
 paste $LOST until
+has_old_mode
 is_served db1 db2 db3
 
 step "a standby is promoted"
@@ -206,9 +228,8 @@ for n in 1 2 3; do
   paste_on db$n $DELETED 'sed -i'
 done
 paste_on db1 $DELETED systemd-run "$AT"
-for n in 1 2 3; do paste_on db$n $LOST 'systemctl start'; done
+for n in 1 2 3; do paste_on db$n $LOST 'systemctl enable'; done
 paste $LOST 'user confirm'
-for n in 1 2 3; do paste_on db$n $LOST 'sed -i'; done
 is_served db1 db2 db3
 paste $DELETED until
 paste $DELETED 'backup copy' "$AT"

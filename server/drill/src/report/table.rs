@@ -22,8 +22,8 @@ pub(super) const OUTAGE: &str = "OUTAGE is compared with the RTO. It lasts from 
 
 const AT_RISK: &str = "AT RISK counts the writes, acknowledged or not, that only the failing nodes had while the drill held back their data.";
 /// What `drill run restore` leaves out.
-const ONE_NODE: &str = "The RTO is that of one node. A cluster of several takes no write until it has copied the data to a \
-     second node; see the runbook all-nodes-lost.";
+const ONE_NODE: &str = "The RTO is that of one node. Several take longer, above all if the empty ones cannot read the \
+     repository; see the runbook all-nodes-lost.";
 
 /// Formats a time, which may not have been measured.
 pub fn seconds(s: Option<f64>) -> String {

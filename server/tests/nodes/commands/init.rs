@@ -243,3 +243,38 @@ fn nothing_is_overwritten_or_left_half_written() {
     assert_eq!(names(scratch.path()), ["file", "link", "p"]);
     assert_eq!(read(scratch.join("p/backup.key")), key);
 }
+
+#[tokio::test]
+async fn a_cluster_from_init_returns_by_the_runbook_with_its_data_its_users_and_its_mode() {
+    let scratch = Scratch::new();
+    let hosts = [(); 3].map(|()| local_host()).join(" ");
+    let steps = stdout(run(scratch.path(), &format!("mainstay init prod {hosts} --rpo 1m --rto 15m")));
+    let admin = |script: &str| run(scratch.path(), &format!(". prod/admin.sh; {script}"));
+    let healthy = async || {
+        let out = until("a healthy cluster", async || admin("mainstay status -o json"), |out| out.status.success());
+        serde_json::from_slice::<serde_json::Value>(&out.await.stdout).unwrap()
+    };
+    let nodes = start(&scratch, &steps);
+    healthy().await;
+    stdout(admin("mainstay cluster mode sync --min-in-sync 2"));
+    stdout(admin("mainstay user create shop --role read-write; mainstay user token shop >token"));
+    stdout(admin("mainstay put in-base 1; mainstay backup create; mainstay put in-log 2 --ack archived"));
+    let old_mode = async || admin("rm -rf trial; mainstay restore --to-latest --data trial -o json");
+    let has_mode = |out: &Output| String::from_utf8_lossy(&out.stdout).contains("sync --min-in-sync 2");
+    until("the mode in the repository", old_mode, has_mode).await;
+    drop(nodes);
+    std::fs::remove_dir_all(scratch.join("prod/data")).unwrap();
+    let without_key = run(scratch.path(), "mainstay backup list --repository file://$PWD/prod/repository");
+    check_refusal(&without_key, "no key", 1, &["encrypted"]);
+
+    let runbook = read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/runbooks/all-nodes-lost.md"));
+    let restore = runbook.lines().find(|line| line.trim().starts_with("mainstay restore")).unwrap();
+    stdout(run(scratch.path(), &restore.replace("/etc/mainstay", "prod/node2")));
+    let _nodes = start(&scratch, &steps);
+    stdout(admin("mainstay user confirm --timeout 5m --yes"));
+    let status = healthy().await;
+    assert_eq!((&status["mode"], &status["min_in_sync"]), (&"sync".into(), &2.into()), "{status}");
+    let as_user = "unset MAINSTAY_TLS_CERT; mainstay get $key --tls-ca prod/certs/ca.crt --token-file token";
+    assert_eq!(stdout(admin(&format!("for key in in-base in-log; do {as_user}; done"))), "12");
+    assert!(!read(scratch.join("log")).contains("archives nothing"));
+}
