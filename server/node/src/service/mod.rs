@@ -92,6 +92,7 @@ pub struct ServiceParts {
     leases: Arc<lease::LeaseTimers>,
     scans: Arc<Semaphore>,
     read_threads: read::ReadThreadPermits,
+    stalled_reads: read::StalledReads,
     /// A lease could end while its renewal waits for one of the other threads.
     renewal_threads: read::ReadThreadPermits,
     /// Is notified when keys are due whose deletes must read the disk.
@@ -129,6 +130,7 @@ impl Service {
             leases: Arc::default(),
             scans: Arc::new(Semaphore::new(SCANS_MAX)),
             read_threads: read::ReadThreadPermits::new(LONG_READS_MAX),
+            stalled_reads: read::StalledReads::default(),
             renewal_threads: read::ReadThreadPermits::new(0),
             due_on_disk: Notify::new(),
             large_reads: LargeReads::new((memory_limit / MEMORY_PER_LARGE_READ).max(2)),

@@ -32,6 +32,7 @@ use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 pub(crate) use disk::DISK_READS_MAX;
 pub(super) use disk::{ON_WORKER, ReadThreadPermits, SHORT};
 pub(crate) use overdue::MaybeOverdue;
+pub(super) use overdue::StalledReads;
 
 /// The consistency and the position of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

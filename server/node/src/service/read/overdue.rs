@@ -4,10 +4,12 @@
 //! an uncommitted write may have renewed the key, and the next primary may be slightly behind. So a read that meets an *overdue* value
 //! waits until a later record is committed, and starts again.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mainstay_engine::CommitTs;
 use mainstay_engine::tree::View;
+use mainstay_engine::{CommitTs, Lsn};
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::ReadOptions;
@@ -18,6 +20,31 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for a later record. It is short, so that a client learns the reason before its own timeout.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// For how long the LSN of a stall counts as the present after its last fresh read, and how many such LSNs are remembered.
+const STALL_COUNTS_FOR: Duration = Duration::from_secs(60);
+const STALLS_MAX: usize = 16;
+
+/// The LSNs at which fresh reads were served while later records waited for their commit. A transaction that begins just before such a
+/// stall ends would otherwise find its LSN in the past, and read the values that were overdue when it began.
+#[derive(Debug, Default)]
+pub(in crate::service) struct StalledReads(Mutex<BTreeMap<Lsn, CommitTs>>);
+
+impl StalledReads {
+    fn note(&self, lsn: Lsn, overdue_at: CommitTs) {
+        let mut all = self.0.lock();
+        all.insert(lsn, overdue_at);
+        if all.len() > STALLS_MAX {
+            all.pop_first();
+        }
+    }
+
+    /// Returns the expiry up to which values were overdue at the last fresh read at `lsn`, unless that was long before `now`.
+    fn overdue_at(&self, lsn: Lsn, now: CommitTs) -> Option<CommitTs> {
+        let is_recent = |then: &CommitTs| Duration::from_micros(now.0.saturating_sub(then.0)) < STALL_COUNTS_FOR;
+        self.0.lock().get(&lsn).copied().filter(is_recent)
+    }
+}
 
 /// An error that may say that a read has met an overdue value.
 pub(crate) trait MaybeOverdue: From<Failure> {
@@ -36,14 +63,21 @@ impl Service {
     }
 
     /// Lets a view refuse overdue values if a client takes it for the present. A transaction and a resumed scan do that with
-    /// the LSN of their first read, so an LSN counts as the present until a later record is applied.
+    /// the LSN of their first read, so an LSN counts as the present until a later record is applied, and after a stall for longer.
     pub(super) fn refusing_overdue(&self, view: View, at: ReadOptions) -> View {
         if at.stale && !at.is_for_primary {
             return view;
         }
         let overdue_at = self.overdue_at();
         let is_past = at.lsn.is_some_and(|lsn| lsn < self.applied()) || at.time.is_some_and(|time| time < overdue_at);
-        if is_past { view } else { view.refusing_expired_by(overdue_at) }
+        if is_past {
+            let served = at.lsn.and_then(|lsn| self.stalled_reads.overdue_at(lsn, overdue_at));
+            return if let Some(time) = served { view.refusing_expired_by(time) } else { view };
+        }
+        if view.ts() < overdue_at && self.driver.store().is_some_and(|store| store.appended().get() > view.lsn()) {
+            self.stalled_reads.note(view.lsn(), overdue_at);
+        }
+        view.refusing_expired_by(overdue_at)
     }
 
     /// Runs a read that takes its own view. If it meets an overdue value, runs it once more when that has expired for good.
@@ -144,6 +178,9 @@ mod tests {
         drop(stall);
         renewal.await.unwrap().unwrap();
         assert_eq!(values(&node, "token", ReadOptions::default()).await.unwrap(), ["new"]);
+        let late = values(&node, "token", before).await;
+        assert_eq!(late, Err(Code::HistoryGone), "a transaction that began during the stall must start again");
+        node.skip_time(STALL_COUNTS_FOR);
         assert_eq!(values(&node, "token", before).await.unwrap(), ["old"], "that LSN is in the past now");
     }
 
