@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use mainstay_engine::Epoch;
 use mainstay_engine::store::Store;
-use mainstay_proto::v1;
 use mainstay_replication::core::ConfigurationChange;
 use mainstay_replication::rule::{CommitRule, Copies, Mode, Part};
 use tokio::sync::{Mutex, Notify};
@@ -34,6 +33,15 @@ pub(super) struct ModeKeeper {
     /// Held during a change of the mode, so that an automatic one never replaces that of an operator.
     changing: Mutex<()>,
     changed: Notify,
+}
+
+/// What the cluster lacks of its intended settings.
+#[derive(Default)]
+pub(super) struct AwaitedSettings {
+    pub(super) mode: Option<ModeChoice>,
+    /// Whether the mode is that of the cluster which this one was restored from.
+    pub(super) is_restored: bool,
+    pub(super) zones: Vec<String>,
 }
 
 /// What a new primary finds in the data.
@@ -67,15 +75,17 @@ impl ClusterAdmin {
         self.driver.cluster().configuration.as_ref().map(|configuration| configuration.rule.clone())
     }
 
-    /// Adds the mode and the preferred zones that return with the nodes.
-    pub(super) fn add_awaited_mode(&self, status: &mut v1::StatusResponse) {
+    /// Returns the mode and the preferred zones that return with the nodes.
+    pub(super) fn awaited(&self) -> AwaitedSettings {
         let known = self.mode.intended.lock().clone();
-        let Some((known, rule)) = known.zip(self.rule()) else { return };
+        let Some((known, rule)) = known.zip(self.rule()) else { return AwaitedSettings::default() };
         let IntendedMode { mode, state, mut old_zones, .. } = known.after(&rule);
         old_zones.retain(|zone| !rule.policy.preferred_zones.contains(zone));
-        status.awaited_mode = if state == ModeState::InEffect { String::new() } else { mode.to_string() };
-        status.awaits_restored_mode = state == ModeState::Restored;
-        status.awaited_zones = old_zones;
+        AwaitedSettings {
+            mode: (state != ModeState::InEffect).then_some(mode),
+            is_restored: state == ModeState::Restored,
+            zones: old_zones,
+        }
     }
 
     /// Executes a promotion. Also returns a note if it has lowered the mode.
@@ -113,13 +123,16 @@ impl ClusterAdmin {
         note: impl FnOnce(&mut IntendedMode, &CommitRule),
     ) -> Result<(), Failure> {
         let _changing = self.mode.changing.lock().await;
+        let old_rule = self.rule();
         self.driver.change(change).await.map_err(failure)?;
-        let Some((store, rule)) = self.driver.store().zip(self.rule()) else { return Ok(()) };
+        let (Some(store), Some(old_rule), Some(rule)) = (self.driver.store(), old_rule, self.rule()) else {
+            return Ok(());
+        };
         let known = self.mode.intended.lock().clone();
         // A new primary may not have read the record yet.
         let before = match known {
-            Some(known) => known,
-            None => IntendedMode::read(store, &rule).await?,
+            Some(known) => known.after(&old_rule),
+            None => IntendedMode::read(store, &rule).await?.after(&old_rule),
         };
         let mut chosen = before.clone();
         note(&mut chosen, &rule);

@@ -164,12 +164,16 @@ impl Node {
 
     /// Returns the status of this node.
     pub async fn report(&self) -> v1::StatusResponse {
+        // This comes first. Otherwise, a mode that returns meanwhile would be neither the present nor the awaited one.
+        let awaited = self.cluster.awaited();
         let mut status = report::report(self).await;
         status.lacks_address = self.lacks_address;
         status.checks_users = Some(self.checks_users);
         status.default_roles = self.default_roles.to_string();
         status.may_be_test_restore = self.archive.ownership.may_be_test(&self.driver);
-        self.cluster.add_awaited_mode(&mut status);
+        status.awaited_mode = awaited.mode.map(String::from).unwrap_or_default();
+        status.awaits_restored_mode = awaited.is_restored;
+        status.awaited_zones = awaited.zones;
         if let Some(configuration) = &self.driver.cluster().configuration {
             status.differing_settings = self.safety_settings.differences(ModeChoice::of(&configuration.rule));
         }

@@ -8,6 +8,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use mainstay_backup::supervisor::of_store::begun_recovery;
+use mainstay_engine::TimelineId;
 use mainstay_engine::store::Store;
 use mainstay_replication::core::ConfigurationChange;
 use mainstay_replication::policy::MaxLag;
@@ -142,6 +143,10 @@ impl IntendedMode {
 
     /// Reads the mode of the lost cluster from the record of the recovery that has begun this timeline.
     pub(crate) async fn of_lost_cluster(store: &Arc<Store>, rule: &CommitRule) -> Result<Option<Self>, Failure> {
+        // Most clusters have never had a recovery, and ask every second.
+        if store.tree().timeline().is_none_or(|start| start.parent == TimelineId(0)) {
+            return Ok(None);
+        }
         let store = Arc::clone(store);
         let recovery = blocking(move || Ok::<_, Failure>(begun_recovery(&store))).await?;
         Ok(recovery.and_then(|recovery| {

@@ -273,7 +273,7 @@ const TABLE: &[Row] = &[
     (1, |f| standby(f).silent_ms = Some(61_001), &[(Kind::ArchiveEnded, "nothing has been archived in s3://r")]),
     (1, |f| standby(f).lag_ms = None, &[(Kind::StandbyBehind, "not caught up")]),
     (1, |f| standby(f).lag_ms = Some(60_001), &[(Kind::StandbyBehind, "behind the archive")]),
-    (1, |f| (standby(f).error, standby(f).is_superseded) = (Some("new".into()), true), &[(Kind::StandbyBehind, "follow-successor --node")]),
+    (1, |f| { let s = standby(f); s.error = Some("new".into()); s.is_superseded = true; }, &[(Kind::StandbyBehind, "follow-successor --node")]),
     (1, |f| standby(f).error = Some("denied".into()), &[(Kind::StandbyBehind, "denied")]),
     (1, |f| archive(f).repository.is_on_own_disk = true, &[(Kind::SameDisk, "archive is on the same disk")]),
     (1, |f| copy(f).is_on_own_disk = true, &[(Kind::SameDisk, "copy is on the same disk")]),

@@ -48,7 +48,7 @@ async fn the_printed_command_continues_all_that_the_old_cluster_had() {
     let mut new = TestNode::new(&scratch, 2, &[]);
     new.data = scratch.join("with space");
     let said = restore(&new, &bucket, &[]);
-    assert!(said.contains("`mainstay cluster mode async`") && said.contains("--new-cluster"), "{said}");
+    assert!(said.contains("returns to mode async") && said.contains("--new-cluster"), "{said}");
     new.args = printed_flags(&said);
     assert!(settings[..3].iter().all(|setting| new.args.iter().any(|arg| arg == setting)), "{said}");
     new.args.push("--take-over".to_owned());
