@@ -60,7 +60,7 @@ pub use switches::{Guard, plant, plant_in_process, planted};
 #[cfg(not(feature = "sim"))]
 #[inline(always)]
 #[must_use]
-pub(crate) const fn planted(_: Bug) -> bool {
+pub const fn planted(_: Bug) -> bool {
     false
 }
 
