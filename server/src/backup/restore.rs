@@ -310,7 +310,11 @@ async fn restore(
         if args.to_time.is_some() {
             warn_about_time(repository, &planned, args.timeline).await;
         }
-        if args.dry_run { dry_run::run(global.output, args, repository, planned?).await } else { planned }
+        let planned = planned?;
+        if args.timeline.is_none() && repository.as_of().is_none() {
+            source.check_copy(repository, &planned).await?;
+        }
+        if args.dry_run { dry_run::run(global.output, args, repository, planned).await } else { Ok(planned) }
     };
     let plan = stop.run_until_cancelled(planning).await.context("interrupted")??;
     let exit = |plan: &RestorePlan| if plan.problems.is_empty() { Exit::Ok } else { Exit::Warnings };

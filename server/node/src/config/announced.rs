@@ -84,7 +84,9 @@ fn is_unspecified(ip: IpAddr) -> bool {
 }
 
 fn names_a_machine(host: &str) -> bool {
-    !host.trim_matches(['[', ']']).parse().is_ok_and(is_unspecified)
+    // A resolver also reads `0` and `0.0` as the unspecified address.
+    let is_zero = host.bytes().all(|b| b"0.".contains(&b));
+    !is_zero && !host.trim_matches(['[', ']']).parse().is_ok_and(is_unspecified)
 }
 
 #[cfg(test)]
@@ -106,6 +108,7 @@ mod tests {
             ("0.0.0.0 10.0.0.1 0.0.0.0", "", "10.0.0.1 10.0.0.1 10.0.0.1", false),
             ("10.0.0.1 0.0.0.0 0.0.0.0", "node.peers = '1=p:2'", "10.0.0.1 p 10.0.0.1", false),
             ("0.0.0.0 127.0.0.1 0.0.0.0", "", "127.0.0.1 127.0.0.1 127.0.0.1", true),
+            ("0.0.0.0 0.0.0.0 0.0.0.0", "listen.advertise = '0'", "127.0.0.1 127.0.0.1 127.0.0.1", true),
             ("127.0.0.1 [::] [::]", "", "127.0.0.1 [::1] [::1]", true),
             ("[::] [::] [::]", "listen.advertise = '[::]'\nnode.peers = '1=0.0.0.0:2'", "[::1] [::1] [::1]", true),
         ] {

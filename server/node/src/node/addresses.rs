@@ -16,7 +16,9 @@ use crate::host::{IdentifyError, PeerClient, PeerIdentity};
 pub(super) fn check_without_address(config: &Config, is_member: bool) -> Result<(), ConfigError> {
     let what = "this node listens on all addresses, and does not know at which one others reach it";
     let entry = if config.peers.is_empty() { "" } else { ", or put that host into its entry in --peers" };
-    let advice = format!("start it with --advertise HOST (listen.advertise){entry}");
+    let advice = format!(
+        "start it with --advertise HOST (listen.advertise), where HOST is the name or the IP of this machine{entry}"
+    );
     let has_others = config.peers.len() > 1 || !config.join.is_empty();
     if has_others && !is_member {
         return Err(ConfigError::Missing(format!("{what}, so it cannot join a cluster; {advice}")));

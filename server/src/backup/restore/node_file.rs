@@ -31,14 +31,23 @@ pub(super) struct NodeFile {
     config: Config,
 }
 
-/// Returns a line of a configuration file, after the name of its section.
-fn line(section: &str, key: &str, value: &str) -> String {
-    format!("[{section}] {key} = {}", toml::Value::from(value))
+/// Returns a line of a configuration file.
+fn line(key: &str, value: &str) -> String {
+    format!("{key} = {}", toml::Value::from(value))
 }
 
-fn path_line(section: &str, key: &str, path: &Path) -> String {
+fn path_line(key: &str, path: &Path) -> String {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    line(section, key, &absolute.to_string_lossy())
+    line(key, &absolute.to_string_lossy())
+}
+
+/// Returns the lines under the name of their section, or nothing if there are none.
+fn section(name: &str, lines: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut lines = Vec::from_iter(lines);
+    if !lines.is_empty() {
+        lines.insert(0, format!("[{name}]"));
+    }
+    lines
 }
 
 fn is_same_file(a: &Path, b: &Path) -> bool {
@@ -61,6 +70,11 @@ impl NodeFile {
 
     pub(super) fn checks_users(&self) -> bool {
         self.config.checks_users()
+    }
+
+    /// Whether the node would start a cluster from restored data.
+    pub(super) fn can_start_cluster(&self) -> bool {
+        self.config.part == Part::Voter && !self.config.standby && self.config.join.is_empty()
     }
 
     pub(super) fn use_of(&self, url: &str) -> RepositoryUse {
@@ -118,21 +132,20 @@ impl NodeFile {
     /// Returns the lines that must change, so that the nodes continue the backups where the data came from. With `is_past`, it came
     /// from old versions of the objects.
     pub(super) fn changes(&self, source: &Source, data: &Path, is_past: bool) -> Vec<String> {
+        let new_url = format!(
+            "{}    # a new, empty repository, because the old one has changed since",
+            line("repository", NEW_URL)
+        );
         let mut lines = match (self.use_of(&source.url), is_past) {
-            (RepositoryUse::First, true) => {
-                let why = "a new, empty repository, because the old one has changed since";
-                vec![format!("{}    # {why}", line("archive", "repository", NEW_URL))]
-            }
-            (RepositoryUse::Copy, true) => {
-                vec![format!("{}    # a new, empty repository", line("copy", "repository", NEW_URL))]
-            }
+            (RepositoryUse::First, true) => section("archive", [new_url]),
+            (RepositoryUse::Copy, true) => section("copy", [new_url]),
             // The operator has given the nodes a new repository already.
             (RepositoryUse::Unknown, true) => Vec::new(),
-            (RepositoryUse::First, false) => self.key_change(source).into_iter().collect(),
+            (RepositoryUse::First, false) => section("archive", self.key_change(source)),
             (used, false) => self.move_to(source, used),
         };
         if !is_same_file(data, &self.config.data) {
-            lines.push(format!("{}    # only on this node", path_line("node", "data", data)));
+            lines.extend(section("node", [format!("{}    # only on this node", path_line("data", data))]));
         }
         lines
     }
@@ -140,20 +153,20 @@ impl NodeFile {
     fn key_change(&self, source: &Source) -> Option<String> {
         let key_file = source.key_file.as_deref()?;
         let is_known = self.config.key_file.as_deref().is_some_and(|own| is_same_file(own, key_file));
-        (!is_known).then(|| path_line("archive", "key_file", key_file))
+        (!is_known).then(|| path_line("key_file", key_file))
     }
 
     /// Returns the lines that make the source the first repository.
     fn move_to(&self, source: &Source, used: RepositoryUse) -> Vec<String> {
-        let mut lines = vec![line("archive", "repository", &source.url)];
-        lines.extend(self.key_change(source));
+        let mut lines =
+            section("archive", [line("repository", &source.url)].into_iter().chain(self.key_change(source)));
         // A retention policy stays with the repository that it has pruned. Another one could delete backups that were kept there.
         let texts = self.config.shared_texts();
         let policy = |path| texts.get(path).map_or("all", String::as_str);
         let keep = if used == RepositoryUse::Copy { policy(COPY_KEEP) } else { "all" };
-        lines.extend((keep != policy(KEEP)).then(|| line("backup", "keep", keep)));
+        lines.extend(section("backup", (keep != policy(KEEP)).then(|| line("keep", keep))));
         if used == RepositoryUse::Copy {
-            lines.push("[copy]    # remove this section, or give it a new repository".to_owned());
+            lines.push("# remove the section [copy], or give it a new repository".to_owned());
             if std::env::vars_os().any(|(name, _)| name.to_string_lossy().starts_with(COPY_VARIABLES)) {
                 lines.push(format!("# in the environment, use the variables {COPY_VARIABLES}… without that prefix"));
             }

@@ -3,18 +3,23 @@
 //! The variables come last, because a shell that was set up for another cluster must not decide what a node's directory gets.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
-use mainstay_backup::{Error, Key, Repository};
+use mainstay_backup::{Error, Key, Repository, RestorePlan, Target, plan};
+use mainstay_node::codes::Exit;
 use mainstay_node::config::KEY_FILE_VARIABLE;
 use mainstay_status::format::text::shell_word;
+use mainstay_status::format::time::utc;
 
 use super::node_file::{NodeFile, RepositoryUse};
-use crate::backup::with_warnings;
+use crate::backup::key::{warn, with_warnings};
 use crate::failure::{Hint, classify, usage};
 
 /// Stands for the repository of the nodes after `--repository-at`. It is no URL, so a node refuses it.
 pub(super) const NEW_URL: &str = "NEW_URL";
+/// Maximum time that a restore waits for the second repository, to compare it with the first one.
+const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Args)]
 pub(super) struct SourceArgs {
@@ -34,6 +39,8 @@ pub(super) struct Source {
     pub(super) url: String,
     pub(super) key_file: Option<PathBuf>,
     pub(super) node: Option<NodeFile>,
+    /// Whether the operator has named the repository on the command line.
+    is_chosen: bool,
 }
 
 impl SourceArgs {
@@ -48,7 +55,7 @@ impl SourceArgs {
             Some(node) => node.key_file_for(&url).cloned(),
             None => std::env::var_os(KEY_FILE_VARIABLE).map(PathBuf::from),
         });
-        Ok(Source { url, key_file, node })
+        Ok(Source { url, key_file, node, is_chosen: self.repository.is_some() })
     }
 }
 
@@ -63,6 +70,50 @@ impl Source {
         let is_copy = self.use_by_node() == Some(RepositoryUse::Copy);
         let open = if is_copy { Repository::open_copy } else { Repository::open_with };
         open(&self.url, key).map(with_warnings)
+    }
+
+    /// Fails if the second repository has newer data than the `first` one, which `planned` restores. The cluster has then continued
+    /// there, and the file is outdated. A copy that does not answer must not block a recovery, so it only causes a warning.
+    pub(super) async fn check_copy(&self, first: &Repository, planned: &RestorePlan) -> anyhow::Result<()> {
+        let Some(node) = self.node.as_ref().filter(|_| !self.is_chosen) else { return Ok(()) };
+        let Some(url) = node.copy() else { return Ok(()) };
+        let reading = async {
+            let key = node.key_file_for(url).map(|file| Key::read(file)).transpose()?;
+            plan(&Repository::open_copy(url, key)?.without_damage_reports(), Target::Latest, None).await
+        };
+        let unchecked =
+            |why: String| warn(&format!("cannot check whether the second repository has newer data: {why}"));
+        let in_copy = match tokio::time::timeout(COPY_TIMEOUT, reading).await {
+            Ok(Ok(in_copy)) => Some(in_copy),
+            Ok(Err(Error::NoRepository(_) | Error::NoBase { .. })) => None,
+            Ok(Err(error)) => {
+                unchecked(error.to_string());
+                None
+            }
+            Err(_) => {
+                unchecked(format!("it has not answered within {} s", COPY_TIMEOUT.as_secs()));
+                None
+            }
+        };
+        let is_newer = |copy: &RestorePlan| copy.cluster == planned.cluster && copy.landing_ts > planned.landing_ts;
+        let Some(in_copy) = in_copy.filter(is_newer) else { return Ok(()) };
+        // The target may be a rollback, and a running cluster has written to both repositories meanwhile.
+        let first_end = plan(first, Target::Latest, None).await.map_or(planned.landing_ts, |latest| latest.landing_ts);
+        if in_copy.landing_ts <= first_end {
+            return Ok(());
+        }
+        let what = format!(
+            "{} ends at {}, but the second repository has data up to {}",
+            first.url(),
+            utc(first_end.0),
+            utc(in_copy.landing_ts.0)
+        );
+        let next = format!(
+            "restore from the second one: add --repository {}; to give its newer data up, add --repository {}",
+            shell_word(url),
+            shell_word(&self.url)
+        );
+        Err(Hint { what, next, exit: Exit::Failed }.into())
     }
 
     /// Names the second repository, if this is the first one.

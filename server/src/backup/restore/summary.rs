@@ -21,6 +21,8 @@ const CONFIGURED_ADVICE: &str = "that command has no TLS and no addresses; if th
                                  usual instead: see `mainstay runbook all-nodes-lost`";
 const USERS_ADVICE: &str = "a node refuses all callers if its data has users and it does not check them; add --tls-cert, or add \
                             --set access.users=false to let everybody in";
+const SAVED_FILES_ADVICE: &str =
+    "also change your saved copies of these files, and MAINSTAY_REPOSITORY in admin.sh or wherever your shell sets it";
 const TAKES_OVER: &str = "this node replaces the old cluster at once, unless that writes to the repository again";
 const WAITS_FOR_SILENCE: &str = "this node replaces the old cluster, but archives only after that has been silent for a minute; \
                                  `restore --take-over` or `server --take-over` skips the wait";
@@ -110,7 +112,7 @@ fn word(path: &Path) -> String {
 impl FinishedRestore<'_> {
     /// The configuration file with which the restored node starts. A clone must not use the addresses in it.
     fn node(&self) -> Option<&NodeFile> {
-        self.source.node.as_ref().filter(|_| !self.args.new_cluster)
+        self.source.node.as_ref().filter(|node| node.can_start_cluster() && !self.args.new_cluster)
     }
 
     /// Returns the command that starts the restored node with the backups of the old cluster. It inherits none of these settings.
@@ -195,6 +197,7 @@ impl FinishedRestore<'_> {
                     "before you start the nodes, change these lines in the configuration of every node:".to_owned(),
                 );
                 lines.extend(l.config_changes.iter().map(|change| format!("  {change}")));
+                lines.push(SAVED_FILES_ADVICE.to_owned());
             }
             return lines.into_iter().chain(l.start_note.clone()).collect();
         }

@@ -86,6 +86,9 @@ async fn the_file_supplies_everything_and_no_setting_changes() {
         assert_eq!(lost.restore("", flags).status.code(), Some(2));
     }
     said(&lost.restore("", &["--dry-run"]));
+    let elsewhere = ["--data", &lost.scratch.join("elsewhere").display().to_string()];
+    let text = said(&lost.restore("part = 'witness'\njoin = ['127.0.0.1:1']", &elsewhere));
+    assert!(text.contains("mainstay server --data") && !text.contains("change these lines"), "{text}");
     assert!(!lost.data().exists(), "neither a refusal, nor a dry run, nor a prefix may touch the directory");
 
     let text = said(&lost.restore("", &["--take-over"]));
@@ -98,19 +101,26 @@ async fn the_file_supplies_everything_and_no_setting_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_error_names_the_second_repository_and_the_restore_from_it_names_the_lines_to_change() {
     let mut lost = Lost::new().await;
-    std::fs::remove_dir_all(lost.scratch.join("first")).unwrap();
-    check_refusal(&lost.restore("", &[]), "no repository", 1, &[&format!("add --repository {}", lost.url("copy"))]);
+    let (first, gone) = (lost.scratch.join("first"), lost.scratch.join("gone"));
+    std::fs::rename(&first, &gone).unwrap();
+    let use_copy = format!("add --repository {}", lost.url("copy"));
+    check_refusal(&lost.restore("", &[]), "no repository", 1, &[&use_copy]);
 
     let text = said(&lost.restore("", &["--repository", &lost.url("copy"), "--take-over"]));
     let lines: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("  ")).collect();
-    let key = lost.scratch.join("copy.key");
-    let expected = [
-        format!("[archive] repository = {:?}", lost.url("copy")),
-        format!("[archive] key_file = {key:?}"),
-        "[backup] keep = \"30d\"".to_owned(),
-        "[copy]    # remove this section, or give it a new repository".to_owned(),
-    ];
-    assert_eq!(lines, expected, "{text}");
-    lost.backups = format!("[archive]\nrepository = {:?}\nkey_file = {key:?}\n", lost.url("copy"));
+    let expected = format!(
+        "[archive]\nrepository = {:?}\nkey_file = {:?}\n[backup]\nkeep = \"30d\"\n# remove the section [copy], or give it a new repository",
+        lost.url("copy"),
+        lost.scratch.join("copy.key")
+    );
+    assert!(lines.join("\n") == expected && text.contains("admin.sh"), "{text}");
+    let saved = std::mem::replace(&mut lost.backups, expected);
     lost.start().await;
+
+    // The first repository returns, and the next recovery uses the saved file.
+    lost.backups = saved;
+    std::fs::rename(&gone, &first).unwrap();
+    std::fs::remove_dir_all(lost.data()).unwrap();
+    check_refusal(&lost.restore("", &["--take-over"]), "an outdated file", 1, &["has data up to", &use_copy]);
+    said(&lost.restore("", &["--repository", &lost.url("first")]));
 }
