@@ -63,16 +63,18 @@ async fn a_cluster_backs_up_and_restores_with_a_key_that_can_be_changed() {
     std::fs::copy(&new, &old).unwrap();
     node.start();
     assert!(put("third").status.success());
+    let last_status = json(&["status", "--endpoints", &endpoint], &[0, 3]);
+    // A running node creates and removes objects while they are read.
+    node.kill();
     let shown = [
         node.log().into_bytes(),
-        json(&["status", "--endpoints", &endpoint], &[0, 3]).to_string().into_bytes(),
+        last_status.to_string().into_bytes(),
         succeed(&["config", "print", "--key-file", &old]).into_bytes(),
         bytes_in(&scratch.join("bucket")),
     ];
     for text in [SECRET, &old_secret, &new_secret] {
         assert!(shown.iter().all(|bytes| !contains(bytes, text)), "{text} can be read");
     }
-    node.kill();
 
     let data = scratch.join("restored");
     let restore = ["restore", "--repository", &bucket, "--data", data.to_str().unwrap(), "--to-latest", "--instant"];
