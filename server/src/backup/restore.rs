@@ -310,9 +310,9 @@ async fn restore(
         if args.to_time.is_some() {
             warn_about_time(repository, &planned, args.timeline).await;
         }
-        let planned = planned?;
+        let mut planned = planned?;
         if args.timeline.is_none() && repository.as_of().is_none() {
-            source.check_copy(repository, &planned).await?;
+            source.check_copy(repository, &mut planned).await?;
         }
         if args.dry_run { dry_run::run(global.output, args, repository, planned).await } else { Ok(planned) }
     };

@@ -13,7 +13,7 @@ use mainstay_status::format::text::shell_word;
 use mainstay_status::format::time::utc;
 
 use super::node_file::{NodeFile, RepositoryUse};
-use crate::backup::key::{warn, with_warnings};
+use crate::backup::key::with_warnings;
 use crate::failure::{Hint, classify, usage};
 
 /// Stands for the repository of the nodes after `--repository-at`. It is no URL, so a node refuses it.
@@ -73,30 +73,29 @@ impl Source {
     }
 
     /// Fails if the second repository has newer data than the `first` one, which `planned` restores. The cluster has then continued
-    /// there, and the file is outdated. A copy that does not answer must not block a recovery, so it only causes a warning.
-    pub(super) async fn check_copy(&self, first: &Repository, planned: &RestorePlan) -> anyhow::Result<()> {
+    /// there, and the file is outdated. A copy that does not answer must not block a recovery, so it becomes a problem of the plan.
+    pub(super) async fn check_copy(&self, first: &Repository, planned: &mut RestorePlan) -> anyhow::Result<()> {
         let Some(node) = self.node.as_ref().filter(|_| !self.is_chosen) else { return Ok(()) };
         let Some(url) = node.copy() else { return Ok(()) };
         let reading = async {
             let key = node.key_file_for(url).map(|file| Key::read(file)).transpose()?;
             plan(&Repository::open_copy(url, key)?.without_damage_reports(), Target::Latest, None).await
         };
-        let unchecked =
-            |why: String| warn(&format!("cannot check whether the second repository has newer data: {why}"));
         let in_copy = match tokio::time::timeout(COPY_TIMEOUT, reading).await {
-            Ok(Ok(in_copy)) => Some(in_copy),
-            Ok(Err(Error::NoRepository(_) | Error::NoBase { .. })) => None,
-            Ok(Err(error)) => {
-                unchecked(error.to_string());
-                None
-            }
-            Err(_) => {
-                unchecked(format!("it has not answered within {} s", COPY_TIMEOUT.as_secs()));
-                None
+            Ok(Err(Error::NoRepository(_) | Error::NoBase { .. })) => return Ok(()),
+            Ok(read) => read.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("it has not answered within {} s", COPY_TIMEOUT.as_secs())),
+        };
+        let in_copy = match in_copy {
+            Ok(in_copy) => in_copy,
+            Err(why) => {
+                planned.problems.push(format!("cannot check whether the second repository has newer data: {why}"));
+                return Ok(());
             }
         };
-        let is_newer = |copy: &RestorePlan| copy.cluster == planned.cluster && copy.landing_ts > planned.landing_ts;
-        let Some(in_copy) = in_copy.filter(is_newer) else { return Ok(()) };
+        if in_copy.cluster != planned.cluster || in_copy.landing_ts <= planned.landing_ts {
+            return Ok(());
+        }
         // The target may be a rollback, and a running cluster has written to both repositories meanwhile.
         let first_end = plan(first, Target::Latest, None).await.map_or(planned.landing_ts, |latest| latest.landing_ts);
         if in_copy.landing_ts <= first_end {

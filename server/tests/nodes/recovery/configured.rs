@@ -101,7 +101,8 @@ async fn the_file_supplies_everything_and_no_setting_changes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_error_names_the_second_repository_and_the_restore_from_it_names_the_lines_to_change() {
     let mut lost = Lost::new().await;
-    let (first, gone) = (lost.scratch.join("first"), lost.scratch.join("gone"));
+    let first = lost.scratch.join("first");
+    let gone = lost.scratch.join("gone");
     std::fs::rename(&first, &gone).unwrap();
     let use_copy = format!("add --repository {}", lost.url("copy"));
     check_refusal(&lost.restore("", &[]), "no repository", 1, &[&use_copy]);
@@ -123,4 +124,11 @@ async fn the_error_names_the_second_repository_and_the_restore_from_it_names_the
     std::fs::remove_dir_all(lost.data()).unwrap();
     check_refusal(&lost.restore("", &["--take-over"]), "an outdated file", 1, &["has data up to", &use_copy]);
     said(&lost.restore("", &["--repository", &lost.url("first")]));
+
+    // A copy that cannot be read blocks no recovery, but may have newer data.
+    std::fs::remove_dir_all(lost.data()).unwrap();
+    std::fs::remove_file(lost.scratch.join("copy.key")).unwrap();
+    let unchecked = lost.restore("", &[]);
+    let is_named = String::from_utf8_lossy(&unchecked.stderr).contains("cannot check whether the second repository");
+    assert!(unchecked.status.code() == Some(3) && is_named && lost.data().exists(), "{unchecked:?}");
 }

@@ -155,7 +155,8 @@ async fn a_standby_names_the_command_with_which_it_follows_the_successor_and_kee
     standby.attention(&[&format!("`mainstay {}`", follow.join(" "))]).await;
 
     // A standby that could not start again keeps what it has.
-    let (place, hidden) = (scratch.join("bucket"), scratch.join("hidden"));
+    let place = scratch.join("bucket");
+    let hidden = scratch.join("hidden");
     new.kill();
     std::fs::rename(&place, &hidden).unwrap();
     check_refusal(&mainstay(&follow), "no repository", 1, &["keeps its data"]);
