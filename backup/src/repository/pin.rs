@@ -2,7 +2,8 @@
 //!
 //! A backup and a restore create a pin before they look at any object, and so does a prune before it deletes any. Each
 //! then looks for the pins of the other kind. So at least one of the two notices the other: a prune gives up, and
-//! a backup waits for the prune to end. A pin whose owner has died expires by the clock of the object store.
+//! a backup waits for the prune to end. A pin whose owner has died expires by the clock of the object store. An owner that
+//! is alive ends its pin also after an error, and after an outage as soon as the store is back.
 //!
 //! The right to create is enough for a pin. Each renewal is a new object, whose name has the same random part. A pin that cannot be
 //! deleted ends with one more object. Such objects pile up until the next prune, so the names keep them out of everyone else's way:
@@ -38,6 +39,8 @@ const RENEWALS_KEPT: usize = 12;
 pub(crate) const BATCH: usize = 1_000;
 /// Time between two checks whether a running prune has ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two attempts to end a pin while the store is down.
+const END_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// The lowest time in the name of a prune's pin. No number of seconds reaches it.
 const PRUNES_FROM: u64 = 1 << 40;
 
@@ -100,6 +103,35 @@ impl PinState {
         }
         Ok(())
     }
+
+    /// Deletes the objects of the pin. If the store refuses that, this adds the object that marks the end of the pin.
+    async fn end(&self) -> Result<()> {
+        let ids = self.attempts.lock().clone();
+        let Some(last) = ids.back() else { return Ok(()) };
+        let names: Vec<_> = ids.iter().copied().map(ObjectName::Pin).collect();
+        match self.access.delete(&names).await {
+            Err(e) if !e.is_transient() => {
+                // This name sorts after all others of the pin, so a listing that has any of those has this one, too.
+                let end = ObjectName::PinEnd(Ulid::from_parts(last.timestamp_ms() + 1, last.random()));
+                self.access.create(&end, Bytes::from_static(b"end")).await.map(drop)
+            }
+            deleted => deleted,
+        }
+    }
+
+    /// Ends the pin in the background once the store answers again. Otherwise, a short outage during a prune would delay the next
+    /// base backup until the pin expires, although the archive may need that backup to continue.
+    fn end_after_outage(self: Arc<Self>) {
+        let retrying = async move {
+            loop {
+                tokio::time::sleep(END_RETRY_PAUSE).await;
+                if !self.end().await.is_err_and(|e| e.is_transient()) {
+                    return;
+                }
+            }
+        };
+        mainstay_tasks::spawn(tokio::time::timeout(EXPIRES_AFTER, retrying));
+    }
 }
 
 impl Repository {
@@ -114,17 +146,25 @@ impl Repository {
     pub fn pin<'a>(&'a self, purpose: &'a str) -> BoxFuture<'a, Result<Pin>> {
         Box::pin(async move {
             let pin = self.create_pin(purpose, false).await?;
-            let mut has_told = false;
-            while let Some(other) = pin.prune().await? {
-                if !std::mem::replace(&mut has_told, true) {
-                    tracing::info!(purpose = other.purpose, "waiting until a prune of the repository ends");
-                }
-                self.inner.waits_for_prune.notify_waiters();
-                tokio::time::sleep(POLL_INTERVAL).await;
-                pin.check()?;
+            if let Err(e) = self.wait_for_prunes(&pin).await {
+                pin.release().await;
+                return Err(e);
             }
             Ok(pin)
         })
+    }
+
+    async fn wait_for_prunes(&self, pin: &Pin) -> Result<()> {
+        let mut has_told = false;
+        while let Some(other) = pin.prune().await? {
+            if !std::mem::replace(&mut has_told, true) {
+                tracing::info!(purpose = other.purpose, "waiting until a prune of the repository ends");
+            }
+            self.inner.waits_for_prune.notify_waiters();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            pin.check()?;
+        }
+        Ok(())
     }
 
     /// Returns once a call of [`Repository::pin`] on this repository or one of its clones has to wait.
@@ -165,7 +205,13 @@ impl Repository {
         let doc = PinDoc { format: FORMAT, id, deletes, purpose: purpose.to_owned(), created_us: env.clock.wall().0 };
         let renewed = Mutex::new((id, env.clock.monotonic()));
         let state = Arc::new(PinState { access, env, doc, attempts: Mutex::new([id].into()), renewed });
-        state.create(id).await?;
+        if let Err(e) = state.create(id).await {
+            // The store may have created the object, and only its response was lost.
+            if e.is_transient() {
+                state.end_after_outage();
+            }
+            return Err(e);
+        }
         let renewed = Arc::clone(&state);
         let renewing = mainstay_tasks::spawn(async move {
             // A restore continues after an outage, so its pin must keep later prunes away even if it has lapsed.
@@ -206,15 +252,10 @@ impl Pin {
         self.renewing.abort();
         // Wait for the end of a renewal, which would create the pin again.
         let _ = (&mut self.renewing).await;
-        let ids = self.state.attempts.lock().clone();
-        let access = &self.state.access;
-        let deleted = access.delete(&ids.iter().copied().map(ObjectName::Pin).collect::<Vec<_>>()).await;
-        // This name sorts after all others of the pin, so a listing that has any of those has this one, too.
-        let end = ids.back().map(|id| ObjectName::PinEnd(Ulid::from_parts(id.timestamp_ms() + 1, id.random())));
-        if let Some(end) = end.filter(|_| deleted.is_err_and(|e| !e.is_transient()))
-            && let Err(e) = access.create(&end, Bytes::from_static(b"end")).await
-        {
-            tracing::debug!(error = %e, "cannot end a pin; it expires");
+        match self.state.end().await {
+            Ok(()) => {}
+            Err(e) if e.is_transient() => Arc::clone(&self.state).end_after_outage(),
+            Err(e) => tracing::debug!(error = %e, "cannot end a pin; it expires"),
         }
     }
 
@@ -333,8 +374,10 @@ impl Drop for Pin {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use super::*;
-    use crate::testing::{CLUSTER, FaultStore, names, repository};
+    use crate::testing::{CLUSTER, FaultStore, Faults, names, repository};
 
     #[tokio::test]
     async fn a_prune_waits_for_a_pin_until_it_is_released_or_expires() {
@@ -364,5 +407,46 @@ mod tests {
         assert!(tokio::time::timeout(POLL_INTERVAL * 5, &mut backup).await.is_err());
         prune.release().await;
         backup.await.unwrap().check().unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pin_that_meets_an_outage_ends_when_the_store_is_back() {
+        #[derive(Clone, Copy, Debug)]
+        enum Step {
+            Create,
+            List,
+            Release,
+        }
+        let mut left_behind = Vec::new();
+        for is_prune in [false, true] {
+            for failing in [Step::Create, Step::List, Step::Release] {
+                let store = FaultStore::new(1);
+                store.retries.store(0, Ordering::Relaxed);
+                let repository = repository(&store);
+                repository.prepare_for(CLUSTER).await.unwrap();
+                match failing {
+                    Step::Create => store.set(Faults { lost_reply: 100, ..Faults::default() }),
+                    // A prune first tries a delete.
+                    Step::List => store.die_after(if is_prune { 2 } else { 1 }),
+                    Step::Release => {}
+                }
+                let pin =
+                    if is_prune { repository.pin_to_delete("a test").await } else { repository.pin("a test").await };
+                store.die_after(0);
+                assert_eq!(pin.is_ok(), matches!(failing, Step::Release), "{failing:?}");
+                if let Ok(pin) = pin {
+                    pin.release().await;
+                }
+                // The store's clock stands still, so no pin expires.
+                tokio::time::sleep(Duration::from_secs(60)).await;
+                store.set(Faults::default());
+                store.die_after(usize::MAX);
+                tokio::time::sleep(Duration::from_secs(10)).await;
+                if !names(&store, "pin").await.is_empty() {
+                    left_behind.push((is_prune, failing));
+                }
+            }
+        }
+        assert!(left_behind.is_empty(), "{left_behind:?}");
     }
 }

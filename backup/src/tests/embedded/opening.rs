@@ -473,6 +473,25 @@ fn a_gap_is_reported_while_the_repository_is_down() {
 }
 
 #[test]
+fn an_outage_that_begins_during_a_prune_does_not_delay_the_next_base_backup() {
+    let site = Site::new();
+    let port = site.bucket.another_port();
+    let bucket = site.bucket.another_port();
+    // The first base backup is followed by a prune. Only the name of a prune's pin counts milliseconds, and begins like this.
+    port.answer(move |_| (!bucket.names("p/pin/01").is_empty()).then(|| Answer::refusal(503, "SlowDown", "down")));
+    let options = Options { retained_log_bytes: 64 << 10, ..Options::tiny() };
+    let (db, backups) = site.builder(&port).options(options).open(site.place.join("data")).unwrap();
+    until(&backups, || backups.status().problem.is_some_and(|problem| problem.contains("SlowDown")));
+    churn(&db, 300);
+    until_problem(&backups, "gap");
+    port.answer(|_| None);
+    // A pin takes longer than this to expire.
+    backups.flush(PATIENCE).unwrap();
+    backups.close(db).unwrap();
+    assert_eq!(site.run("new", "new"), ["churn", "new"]);
+}
+
+#[test]
 fn the_warnings_of_its_restore_are_a_problem() {
     let site = Site::new();
     site.run("old", "old");
