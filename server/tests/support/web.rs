@@ -72,6 +72,25 @@ pub fn get(node: &TestNode, path: &str) -> (u16, String) {
     request(&http(node), "GET", path, &[], "")
 }
 
+const CLICK_ATTEMPTS: usize = 10;
+
+/// Scrolls to an element, and discards the clicks on other elements until that element has received one.
+/// The driver itself scrolls only as far as the edge of the window, where a status bar can cover the element.
+const PREPARE_CLICK: &str = "
+    const wanted = arguments[0];
+    wanted.scrollIntoView({block: 'center'});
+    window.awaitedClick = wanted;
+    window.filterClick ??= (event) => {
+        if (!window.awaitedClick || window.awaitedClick.contains(event.target)) {
+            window.awaitedClick = null;
+            return;
+        }
+        event.preventDefault();
+        event.stopPropagation();
+    };
+    window.addEventListener('click', window.filterClick, {capture: true});
+";
+
 /// A browser without a window.
 pub struct Browser {
     driver: Child,
@@ -104,36 +123,49 @@ impl Browser {
         browser
     }
 
-    fn call(&self, method: &str, path: &str, body: &Value) -> Value {
+    /// Sends a command to the driver. Returns its result, or its description of the error.
+    fn call(&self, method: &str, path: &str, body: &Value) -> Result<Value, Value> {
         let (code, answer) = request(&self.address, method, path, &[JSON], &body.to_string());
-        assert_eq!(code, 200, "{path}: {answer}");
-        serde_json::from_str::<Value>(&answer).unwrap()["value"].take()
+        let value = serde_json::from_str::<Value>(&answer).unwrap()["value"].take();
+        if code == 200 { Ok(value) } else { Err(value["message"].clone()) }
+    }
+
+    fn try_in_session(&self, path: &str, body: Value) -> Result<Value, Value> {
+        self.call("POST", &format!("/session/{}/{path}", self.session), &body)
     }
 
     fn in_session(&self, path: &str, body: Value) -> Value {
-        self.call("POST", &format!("/session/{}/{path}", self.session), &body)
+        self.try_in_session(path, body).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     pub fn open(&self, url: &str) {
         self.in_session("url", json!({ "url": url }));
     }
 
-    /// Clicks on an element as a user would. Fails if the element is not visible.
+    /// Clicks on an element as a user would. Fails if the element is not visible, or stays covered.
     pub fn click(&self, selector: &str) {
-        // The driver clicks at a position, and misses if the page has moved in that moment. A new page has no `missed`.
-        // The driver itself scrolls only as far as the edge of the window, where a status bar can cover the element.
-        let listen = "arguments[0].scrollIntoView({block: 'center'});
-                      window.missed = true; arguments[0].addEventListener('click', () => window.missed = false)";
-        for _ in 0..5 {
-            let found = self.in_session("element", json!({"using": "css selector", "value": selector}));
-            self.in_session("execute/sync", json!({"script": listen, "args": [found]}));
-            let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap().to_owned();
-            self.in_session(&format!("element/{id}/click"), json!({}));
-            if self.value("window.missed") != true {
-                return;
+        let mut reasons = Vec::new();
+        for _ in 0..CLICK_ATTEMPTS {
+            match self.try_click(selector) {
+                Ok(()) => return,
+                Err(reason) => reasons.push(reason),
             }
         }
-        panic!("{selector} takes no click");
+        panic!("{selector} takes no click: {reasons:#?}");
+    }
+
+    /// Makes one attempt, which has no effect if it fails. The driver finds the element, computes its position and clicks
+    /// there in separate steps, and the page can change between any two of them.
+    fn try_click(&self, selector: &str) -> Result<(), Value> {
+        let found = self.in_session("element", json!({"using": "css selector", "value": selector}));
+        let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+        self.try_in_session("execute/sync", json!({"script": PREPARE_CLICK, "args": [found]}))?;
+        self.try_in_session(&format!("element/{id}/click"), json!({}))?;
+        // A click on a link leads to a new page, which has no `awaitedClick`.
+        if self.value("Boolean(window.awaitedClick)") == true {
+            return Err(json!("the element has moved"));
+        }
+        Ok(())
     }
 
     /// Returns the value of a JavaScript expression.
@@ -153,7 +185,7 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         if !self.session.is_empty() && !std::thread::panicking() {
-            self.call("DELETE", &format!("/session/{}", self.session), &json!({}));
+            self.call("DELETE", &format!("/session/{}", self.session), &json!({})).unwrap();
         }
         let _ = self.driver.kill();
         let _ = self.driver.wait();

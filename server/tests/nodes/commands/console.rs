@@ -271,6 +271,27 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     browser.until_text("#promote", &format!("--destroyed {},{}", old.min(to), old.max(to))).await;
 }
 
+/// The console redraws itself at any moment, also between the steps of a click.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium and chromedriver"]
+async fn a_click_reaches_only_its_button_on_a_page_that_changes_in_a_browser() {
+    // `Browser::click` calls `scrollIntoView` once in each attempt, after it has found the element.
+    const COVERED: &str = "wanted.scrollIntoView = () => cover.hidden = !cover.hidden";
+    const REPLACED: &str = "wanted.scrollIntoView = () => wanted.replaceWith(wanted.cloneNode(true))";
+    const MOVED: &str = "addEventListener('mousemove', () => wanted.before(other), { once: true })";
+    let scratch = Scratch::new();
+    let browser = Browser::start(&scratch.join("browser")).await;
+    for change in [COVERED, REPLACED, MOVED] {
+        browser.open(&format!(
+            "data:text/html,<button id=wanted>same</button><button id=other>same</button>\
+             <div id=cover hidden style='position: fixed; inset: 0'></div>\
+             <script>clicks = []; document.onclick = (event) => clicks.push(event.target.id); {change}</script>"
+        ));
+        browser.click("#wanted");
+        assert_eq!(browser.value("clicks"), serde_json::json!(["wanted"]), "{change}");
+    }
+}
+
 #[test]
 fn a_node_serves_the_runbooks_that_the_console_links_to() {
     let scratch = Scratch::new();
