@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use mainstay_backup::restore::plan::{ArchiveReader, PeriodStart};
-use mainstay_backup::{Error, StoreKind, Target};
+use mainstay_backup::{Error, Repository, StoreKind, Target};
 use mainstay_client::Client;
-use mainstay_engine::{CommitTs, Lsn, Position};
+use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
 use mainstay_node::codes::Exit;
 use mainstay_node::config::parse_timeline;
 use mainstay_node::service::watch::SeenRecord;
@@ -49,7 +49,7 @@ impl Archive {
         let Some(repository) = args.open_to_read(&status).map_err(explain)? else { return Ok(None) };
         let timeline = parse_timeline(&status.timeline).map_err(anyhow::Error::msg)?;
         output::eprint(format!("the cluster no longer has that moment, so this command reads {}", repository.url()));
-        let reader = ArchiveReader::open(&repository, timeline).await.map_err(explain)?;
+        let reader = open_timeline(&repository, timeline, &status.cluster_id).await?;
         Ok(Some(Self { reader, client: client.clone(), prefix: prefix.to_vec(), end: Mutex::default() }))
     }
 
@@ -67,8 +67,7 @@ impl Archive {
         if let Some(end) = confirmed.filter(&is_reached) {
             return Ok(end.lsn);
         }
-        let deadline = Instant::now() + WAIT_MAX;
-        let mut has_said = false;
+        let mut wait = CatchUp::begin();
         loop {
             let end = self.reader.end().await.map_err(explain)?;
             let problem = match self.client.check_history(&SeenRecord::from(end).encode(), &self.prefix).await {
@@ -81,15 +80,7 @@ impl Archive {
                 Err(e) => return Err(e.into()),
             };
             let what = format!("the archive ends at LSN {} ({}), and {problem}", end.lsn, time::utc(end.ts.0));
-            if Instant::now() >= deadline {
-                let next = "`mainstay status` shows whether the cluster archives its writes; if you have named a copy, wait \
-                            until that has caught up";
-                return Err(Hint { what, next: next.to_owned(), exit: Exit::Failed }.into());
-            }
-            if !std::mem::replace(&mut has_said, true) {
-                output::eprint(format!("waiting up to {} s, because {what}", WAIT_MAX.as_secs()));
-            }
-            tokio::time::sleep(PAUSE).await;
+            wait.pause(what).await?;
             self.reader.refresh().await.map_err(explain)?;
         }
     }
@@ -107,6 +98,55 @@ impl Archive {
     pub(super) async fn period_since(&self, since: CommitTs) -> anyhow::Result<PeriodStart> {
         self.reach_time(since).await?;
         self.reader.period_since(since).await.map_err(explain)
+    }
+}
+
+/// Opens the timeline of a cluster. After a restore or a promotion, the primary serves clients before its new timeline is in the
+/// repository. So the cluster's own repository is only behind if it lacks that timeline.
+async fn open_timeline(
+    repository: &Repository,
+    timeline: TimelineId,
+    cluster_id: &str,
+) -> anyhow::Result<ArchiveReader> {
+    let mut wait = CatchUp::begin();
+    loop {
+        let unknown = match ArchiveReader::open(repository, timeline).await {
+            Err(unknown @ Error::UnknownTimeline { .. }) => unknown,
+            opened => return opened.map_err(explain),
+        };
+        let document = repository.verify_owner(None).await.map_err(explain)?;
+        if document.cluster.to_string() != cluster_id {
+            let next = "that is the timeline of the running cluster, and the repository is another cluster's; check --repository \
+                        and MAINSTAY_REPOSITORY";
+            return Err(AdvisedError { error: unknown, next: next.to_owned() }.into());
+        }
+        wait.pause(format!("the archive does not have the cluster's timeline {timeline} yet")).await?;
+    }
+}
+
+/// The wait for an archive that is behind.
+struct CatchUp {
+    deadline: Instant,
+    is_announced: bool,
+}
+
+impl CatchUp {
+    fn begin() -> Self {
+        Self { deadline: Instant::now() + WAIT_MAX, is_announced: false }
+    }
+
+    /// Pauses before the next poll of the repository. `what` says what the archive lacks, and is the error once the wait is over.
+    async fn pause(&mut self, what: String) -> anyhow::Result<()> {
+        if Instant::now() >= self.deadline {
+            let next = "`mainstay status` shows whether the cluster archives its writes; if you have named a copy, wait until that \
+                        has caught up";
+            return Err(Hint { what, next: next.to_owned(), exit: Exit::Failed }.into());
+        }
+        if !std::mem::replace(&mut self.is_announced, true) {
+            output::eprint(format!("waiting up to {} s, because {what}", WAIT_MAX.as_secs()));
+        }
+        tokio::time::sleep(PAUSE).await;
+        Ok(())
     }
 }
 
@@ -128,11 +168,6 @@ pub(super) fn explain(error: Error) -> anyhow::Error {
             "if you have the time from a clock that is right, pass the LSN {by_store} instead; if you have it from the cluster, such \
              as from `mainstay history`, pass the LSN {by_cluster}"
         ),
-        Error::UnknownTimeline { .. } => {
-            "that is the timeline of the running cluster, so the repository is another cluster's, or has none of its writes yet; check \
-             --repository and MAINSTAY_REPOSITORY"
-                .to_owned()
-        }
         Error::NoRepository(_) | Error::Store { kind: StoreKind::Denied | StoreKind::NotFound, .. } => {
             SHELL_ADVICE.to_owned()
         }

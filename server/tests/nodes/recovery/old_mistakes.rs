@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
 use mainstay_client::{Ack, Client, Write};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::deploys::forget;
@@ -91,7 +92,9 @@ async fn a_repository_that_cannot_prove_the_past_is_refused() {
     check_refusal(&undo(&[]), "no key", 1, &["MAINSTAY_KEY_FILE"]);
     let elsewhere = format!("file://{}", scratch.join("elsewhere").display());
     check_refusal(&undo(&["--repository", &elsewhere]), "no repository", 1, &["MAINSTAY_REPOSITORY", "credentials"]);
-    check_refusal(&undo(&["--repository", &other.bucket()]), "another cluster", 1, &["timeline", "another cluster"]);
+    let foreign = undo(&["--repository", &other.bucket()]);
+    check_refusal(&foreign, "another cluster", 1, &["timeline", "another cluster"]);
+    assert!(!said(&foreign).contains("waiting"), "{foreign:?}");
     let lagging = undo(&["--repository", &copy.bucket(), "--key-file", &key]);
     check_refusal(&lagging, "a copy that lags", 1, &["the archive ends at", "does not have that record"]);
     later.iter().for_each(|path| std::fs::remove_file(path).unwrap());
@@ -120,6 +123,37 @@ async fn only_the_ancestors_of_the_timeline_count() {
     assert_eq!(scan(&node, "k/"), "k/1 good k/2 1 ");
     let listed = succeed(&["history", "k/1", "--since=1d", "--endpoints", &node.client]);
     assert_eq!(listed.lines().filter_map(|line| line.rsplit('\t').next()).collect::<Vec<_>>(), ["good", "bad", "good"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_right_after_a_restore_waits_for_the_new_timeline() {
+    let scratch = Scratch::new();
+    let (mut node, client) = start(&scratch, &["--take-over"]);
+    let good = archived(&client, Write::new().put("key", "good")).await;
+    archived(&client, Write::new().put("key", "bad")).await;
+    node.stop();
+    // The node registers its timeline within moments. So the command reads a copy, which catches up when this test says so.
+    let copy_to = |name: &str| {
+        let url = format!("file://{}", scratch.join(name).display());
+        succeed(&["backup", "copy", "--repository", &scratch.bucket(), "--to", &url]);
+        url
+    };
+    let late = copy_to("late");
+    node.data = scratch.join("restored");
+    succeed(&["restore", "--repository", &scratch.bucket(), "--data", node.data.to_str().unwrap(), "--to-latest"]);
+    node.start();
+    drop_history(&node);
+    node.archived("other").await;
+    copy_to("current");
+
+    let get = ["get", "key", "--at", &good, "--repository", &late, "--endpoints", &node.client];
+    let mut waiting = Command::new(BINARY).args(get).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(waiting.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let about_the_timeline = lines.find(|line| line.contains("timeline")).unwrap();
+    assert!(about_the_timeline.starts_with("waiting up to"), "{about_the_timeline}");
+    renameat_with(CWD, scratch.join("current"), CWD, scratch.join("late"), RenameFlags::EXCHANGE).unwrap();
+    let rest: Vec<_> = lines.collect();
+    assert_eq!(waiting.wait_with_output().unwrap().stdout, b"good", "{rest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
