@@ -289,7 +289,8 @@ async fn keys_reach_only_those_who_may_read_them_and_only_as_text() {
     load.add("writer", 1_000, work).await;
     let http =
         |token: &str, path: &str| request(&node.http, "GET", path, &[&format!("authorization: Bearer {token}")], "");
-    for args in [&["top"][..], &["du"], &["scan", "hid"]] {
+    // The key has a slash, so `du` lists all of it only without a separator.
+    for args in [&["top"][..], &["du", "--separator", ""], &["scan", "hid"]] {
         let screen = first_screen(&mut command(&cluster, &reader, args));
         assert!(screen.iter().any(|line| has(line, &["hidden<", "[2J</b>"])), "{args:?}: {screen:#?}");
     }

@@ -76,6 +76,8 @@ async fn a_user_with_a_prefix_sees_no_other_caller() {
         let own = client(&cluster, tokens.last().unwrap());
         own.write(Write::new().delete_range(name, format!("{name}~"))).await.unwrap();
     }
+    // The list of backups is an error until the repository has the cluster's timeline.
+    admin.wait_archived().await.unwrap();
     let page = |path, token: &str| {
         let (code, text) = request(&node.http, "GET", path, &[&format!("authorization: Bearer {token}")], "");
         assert_eq!(code, 200, "{path}: {text}");
