@@ -73,7 +73,10 @@ fn paste(page: &str) -> String {
 #[test]
 fn the_readme_restores_a_delete_and_reports_a_disaster() {
     let readme = read("README.md");
-    let printed = paste(&readme[readme.find("\n## Run three nodes").unwrap()..readme.find("\n## Embed it").unwrap()]);
+    let tour = &readme[readme.find("\n## Run three nodes").unwrap()..readme.find("\n## Embed it").unwrap()];
+    // No reader destroys the cluster before it has stored the speed of a restore. A script can, and then the RTO is unknown.
+    let measured = r#"until grep -rqs '"speed": *{' data/bucket/objectives; do sleep 0.1; done"#;
+    let printed = paste(&tour.replace("\nkill -9 ", &format!("\n{measured}\nkill -9 ")));
     let (before, report) = printed.split_once("OBJECTIVE").unwrap_or_else(|| panic!("{printed}"));
     assert!(before.contains("user/1\tAda\nuser/2\tGrace\nuser/3\tEdsger\n"), "{printed}");
     assert!(before.contains("order/1\tpaid\norder/2\tpaid\n"), "{printed}");
