@@ -18,7 +18,7 @@ use mainstay_backup::upkeep::prune::prune;
 use mainstay_backup::upkeep::retention::RetentionPolicy;
 use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
 use mainstay_engine::store::Store;
-use mainstay_engine::{Lsn, Position};
+use mainstay_engine::{CommitTs, Lsn, Position};
 use mainstay_replication::driver::Driver;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -71,12 +71,31 @@ enum Interruption {
     Damaged,
 }
 
-/// The repairs that were tried for the present damage of the copy.
+/// The repairs that were tried for one loss of the copy.
 #[derive(Default)]
 struct Repair {
+    /// When an audit found that loss.
+    loss_found: Option<CommitTs>,
     /// The newest base backup when the copy started over, and when that was.
     started_over: Option<(Option<BaseInfo>, Instant)>,
     has_taken_base: bool,
+}
+
+impl Repair {
+    /// Whether the copy has to start over now. For one loss, that is repeated only with another base backup, or after a pause.
+    fn is_due(&mut self, audit_status: &AuditStatus, newest: Option<&BaseInfo>) -> bool {
+        let needs_base = audit_status.damage.as_ref().is_some_and(|damage| damage.needs_base);
+        // Test restores audit the copy, too. So one loss can end and the next one begin between two calls.
+        let loss_found = audit_status.loss_times.map(|times| times.found);
+        if !needs_base || loss_found != self.loss_found {
+            *self = Self { loss_found, ..Self::default() };
+        }
+        let was_tried = self
+            .started_over
+            .as_ref()
+            .is_some_and(|(base, at)| base.as_ref() == newest && at.elapsed() <= scaled(BASES_INTERVAL));
+        needs_base && !was_tried
+    }
 }
 
 impl CopyState {
@@ -246,13 +265,7 @@ impl CopyTask {
             if is_new || audits.is_due().await {
                 audits.run(copy_state.end()).await;
             }
-            if !audits.needs_base() {
-                *repair = Repair::default();
-            } else if repair
-                .started_over
-                .as_ref()
-                .is_none_or(|(base, at)| *base != newest || at.elapsed() > scaled(BASES_INTERVAL))
-            {
+            if repair.is_due(&audits.status(), newest.as_ref()) {
                 return Interruption::Damaged;
             }
             if let Some(keep) = self.keep.as_ref().filter(|_| is_new || Instant::now() >= next_prune) {

@@ -150,6 +150,13 @@ impl Archive {
         })
     }
 
+    /// Audits the copy now, as a test restore does. A simulated node cannot run one.
+    #[cfg(test)]
+    pub(crate) async fn audit_copy(&self) {
+        let copy_state = self.sessions.current().unwrap().copy_state.clone().unwrap();
+        copy_state.audits.run(copy_state.end()).await;
+    }
+
     /// Why backups would change or stop if this node became the primary.
     #[must_use]
     pub fn problem(&self) -> Option<String> {

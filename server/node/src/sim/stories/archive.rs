@@ -181,3 +181,23 @@ fn a_backup_says_that_it_waits_for_a_killed_prune() {
         assert!(w.create_backup(1).await.unwrap().contains("waiting for a prune"));
     });
 }
+
+#[test]
+fn a_copy_is_repaired_again_if_it_loses_objects_right_after_a_repair() {
+    play(async |w| {
+        w.create(&[1], &[&format!("copy.repository={COPY}")]).await;
+        // An audit of the copy is then over before the node has looked for new base backups.
+        w.bucket(FIRST).behavior.lock().latency = secs(1);
+        let copy = || w.live(1).unwrap().node.archive.copy_status().unwrap();
+        let is_damaged = || copy().audit_status.damage.is_some();
+        w.until("the copy", || copy().end).await;
+        for _ in 0..3 {
+            w.lose_objects(COPY, "manifest/").await;
+            w.ask(1, async |live| live.node.archive.audit_copy().await).await.unwrap();
+            assert!(is_damaged());
+            w.until("the repair", || (!is_damaged()).then_some(())).await;
+        }
+        let from_copy = RestoreArgs { url: COPY, ..LATEST };
+        w.try_restore(from_copy).await.unwrap();
+    });
+}
