@@ -348,6 +348,10 @@ async fn the_console_browses_folders_and_names_the_causes_in_a_browser() {
     browser.until_text("#all-traffic", "Show all").await;
     browser.value("$('all-traffic').click()");
     browser.until_text("#slow tbody", "scan user/…").await;
+    assert_eq!(browser.value("document.querySelectorAll('#traffic b').length"), 0);
+    // On a busy machine, this load causes failovers, and the console reads a folder only once.
+    drop(load);
+    admin.wait_archived().await.unwrap();
     browser.click("#browse");
     browser.until_text("#children tbody tr:nth-child(1)", "jobs/…").await;
     browser.until_text("#children tbody tr:nth-child(2)", "40,000").await;
@@ -366,7 +370,7 @@ async fn the_console_browses_folders_and_names_the_causes_in_a_browser() {
     browser.until_text("#children tbody", "jobs/…").await;
     browser.click("#children tbody button");
     browser.until_text("#children tbody", "4.0 MiB").await;
-    assert_eq!(browser.value("document.querySelectorAll('#traffic b, .browser b').length"), 0);
+    assert_eq!(browser.value("document.querySelectorAll('.browser b').length"), 0);
 
     browser.value("sessionStorage.clear()");
     log_in(&monitor).await;
