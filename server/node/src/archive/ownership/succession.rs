@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::{ANSWER_TIMEOUT, Ownership, OwnershipStatus};
 use crate::archive::promotion::PROMOTION_TIMEOUT;
 use crate::archive::settings::{ActiveSettings, StoredSettings};
-use crate::service::{ArchiveState, Code, Failure, RetryClass, Service};
+use crate::service::{ArchiveState, Code, Failure, RetryClass, RoleChecks, Service};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::archive) enum DataOrigin {
@@ -140,7 +140,15 @@ impl Ownership {
         if self.status.borrow().origin == DataOrigin::Unknown {
             return Err(Failure::not_ready("this node does not know yet whether its data was restored"));
         }
-        let Some(store) = driver.store().filter(|_| self.may_be_test(driver)).cloned() else { return Ok(()) };
+        if !self.may_be_test(driver) {
+            return Ok(());
+        }
+        // After a crash, the record of the restore may be only in the log. Its absence proves nothing until that is applied.
+        let (store, _, epoch_start) = driver.require_primary()?;
+        if store.applied().get() < epoch_start {
+            return Err(Failure::not_ready("this node is restored, and has not applied its log yet"));
+        }
+        let store = Arc::clone(store);
         // Data with a new cluster ID has no such record, and only the links that it has created itself.
         let continues_cluster = move || {
             let own = store.identity();

@@ -10,7 +10,7 @@ use crate::service::Ack::Committed;
 use crate::sim::bucket::{Behavior, COPY, FIRST};
 use crate::sim::commands::{LATEST, RestoreArgs};
 use crate::sim::world::{EAST, WEST, World, now_us};
-use crate::sim::{pick, play, play_seeds, secs};
+use crate::sim::{ms, pick, play, play_seeds, secs};
 
 /// Leaves only node 3. Returns an archived write that it lacks.
 async fn leave_a_survivor(w: &Arc<World>) -> usize {
@@ -156,6 +156,34 @@ fn a_forgotten_test_restore_does_not_replace_a_cluster_that_is_down() {
         w.start(&[1]);
         w.archived(&[1]).await;
         assert_eq!(Some(w.try_restore(LATEST).await.unwrap().plan.timeline), w.timeline(1));
+    });
+}
+
+#[test]
+fn a_test_restore_serves_no_link_at_any_moment_of_a_start() {
+    play_seeds(12, async |w| {
+        w.create(&[1], &[]).await;
+        w.restore(4, LATEST).await;
+        w.set(&[4], pick(&[&[][..], &["archive.repository=", "recovery.rpo=", "recovery.rto="]]));
+        w.machine(4).disk_latency = ms(20);
+        for _ in 0..3 {
+            w.start(&[4]);
+            let checking = async {
+                while !matches!(w.ask(4, async |live| live.node.check_may_serve_links().await).await, Some(Ok(()))) {
+                    sleep(ms(5)).await;
+                }
+            };
+            // After an early crash, the next start has not applied the record of the restore yet.
+            let running = async {
+                w.until("a primary", || w.primary(&[4])).await;
+                sim::delay(secs(1)).await;
+            };
+            tokio::select! {
+                () = checking => panic!("a linked cluster may read"),
+                () = running => {}
+            }
+            w.kill(&[4]);
+        }
     });
 }
 
