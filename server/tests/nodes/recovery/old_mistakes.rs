@@ -200,7 +200,7 @@ async fn an_interrupted_undo_continues_and_revives_no_key_that_a_client_deletes_
     let (node, client) = start(&scratch, &[]);
     let key = |n: usize| format!("k/{n:05}");
     let good = client.write((0..KEYS).fold(Write::new(), |write, n| write.put(key(n), "good"))).await.unwrap();
-    let bad = client.delete_prefix("k/").await.unwrap().lsn;
+    let bad = client.write(Write::new().delete_prefix("k/").ack(Ack::Archived)).await.unwrap().lsn;
     drop_history(&node);
     let mut changes = client.watch(bad + 1, key(0), 0).await.unwrap();
     let mut first = tokio::process::Command::new(BINARY);
@@ -214,7 +214,11 @@ async fn an_interrupted_undo_continues_and_revives_no_key_that_a_client_deletes_
         &node.client,
     ]);
     let mut first = first.stderr(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
-    changes.next().await.unwrap();
+    tokio::select! {
+        biased;
+        change = changes.next() => drop(change.unwrap()),
+        _ = first.wait() => panic!("the undo has written nothing: {:?}", first.wait_with_output().await),
+    }
     first.start_kill().unwrap();
     let first = said(&first.wait_with_output().await.unwrap());
     let command = first.split('`').nth(1).expect(&first).replacen("mainstay", "\"$0\"", 1);

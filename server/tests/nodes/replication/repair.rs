@@ -101,10 +101,14 @@ fn only(report: &Value) -> &Value {
 
 /// Waits until `status` reports this many damaged files.
 fn until_status(endpoint: &str, damaged: u64) -> Value {
+    status_when(endpoint, |status| status["nodes"][0]["damaged_files"] == damaged)
+}
+
+fn status_when(endpoint: &str, is_awaited: impl Fn(&Value) -> bool) -> Value {
     let end = Instant::now() + PATIENCE;
     loop {
         let status = json(&["status", "--endpoints", endpoint], &[0, 3]);
-        if status["nodes"][0]["damaged_files"] == damaged {
+        if is_awaited(&status) {
             return status;
         }
         assert!(Instant::now() < end, "{status}");
@@ -165,8 +169,9 @@ fn repair_from_the_repository(scratch: &Scratch, input: &Path, records: &BTreeMa
     assert_eq!(std::fs::read(&h.path).unwrap(), h.good);
     assert!(mainstay(&["get", &h.inside, "--endpoints", &at]).status.success());
     assert_same(records, &export(&at, &[]));
-    let status = until_status(&at, 0);
-    assert_eq!(status["attention"].as_array().unwrap().len(), 0, "{status}");
+    until_status(&at, 0);
+    // After its restart, the node also warns until it knows where its archive ends.
+    status_when(&at, |status| status["attention"].as_array().unwrap().is_empty());
     json(&["scrub", "--endpoints", &at], &[0]);
     node.stop();
     let left: Vec<_> = std::fs::read_dir(data.join("seeds")).map_or(vec![], Iterator::collect);
