@@ -102,7 +102,7 @@ impl Archive {
 }
 
 /// Opens the timeline of a cluster. After a restore or a promotion, the primary serves clients before its new timeline is in the
-/// repository. So the cluster's own repository is only behind if it lacks that timeline.
+/// repository. So this waits for the timeline, unless the repository belongs to another cluster.
 async fn open_timeline(
     repository: &Repository,
     timeline: TimelineId,
