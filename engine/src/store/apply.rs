@@ -134,12 +134,13 @@ impl Store {
             return Ok(());
         }
         let begun = self.env.clock.monotonic();
-        self.with_space(|| {
+        self.throttle.stalls().stop(begun);
+        let flushed = self.with_space(|| {
             while self.tree.needs_flush() && self.tree.flush_step()? == Progress::Worked {}
             Ok(())
-        })?;
-        self.throttle.stopped(self.env.clock.monotonic().saturating_sub(begun));
-        Ok(())
+        });
+        self.throttle.stalls().resume(self.env.clock.monotonic(), begun);
+        flushed
     }
 
     /// [`Store::apply_committed`] for a writer whose record is already durable. The record must become visible, and

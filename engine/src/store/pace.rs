@@ -4,12 +4,12 @@
 //! times the rate of the background work, and less if level 0 keeps growing. No debt is forgiven, so the rate holds for any number of
 //! writers. Delays below a millisecond are accumulated, because sleeps are not that precise.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::Store;
-use crate::tree::Cause;
+use super::stalls::StallTimer;
 
 /// Minimum delay of a writer. Shorter delays are accumulated.
 const MIN_DELAY: Duration = Duration::from_millis(1);
@@ -81,57 +81,12 @@ impl Debts {
     }
 }
 
-/// Delays of writers for one reason.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stalls {
-    /// Number of delays.
-    pub count: u64,
-    /// Total delay, in microseconds.
-    pub total_us: u64,
-    /// Longest delay, in microseconds.
-    pub max_us: u64,
-}
-
-/// Why and for how long writers were delayed since the store was opened.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StallStats {
-    /// Memtables were waiting to be flushed.
-    pub flush: Stalls,
-    /// Too many tables in level 0 were waiting to be merged.
-    pub level0: Stalls,
-    /// Deeper levels exceeded their target sizes.
-    pub levels: Stalls,
-    /// Writers had to stop, because the maximum number of memtables was waiting to be flushed.
-    pub stopped: Stalls,
-}
-
-#[derive(Debug, Default)]
-struct StallCounters {
-    count: AtomicU64,
-    total_us: AtomicU64,
-    max_us: AtomicU64,
-}
-
-impl StallCounters {
-    fn add(&self, wait: Duration) {
-        let us = u64::try_from(wait.as_micros()).unwrap_or(u64::MAX);
-        self.count.fetch_add(1, Ordering::Relaxed);
-        self.total_us.fetch_add(us, Ordering::Relaxed);
-        self.max_us.fetch_max(us, Ordering::Relaxed);
-    }
-
-    fn stalls(&self) -> Stalls {
-        let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
-        Stalls { count: load(&self.count), total_us: load(&self.total_us), max_us: load(&self.max_us) }
-    }
-}
-
 #[derive(Debug, Default)]
 pub(super) struct WriteThrottle {
     /// Whether writers are throttled. False without background threads, since a delay would not help then.
     on: AtomicBool,
     debts: Mutex<Debts>,
-    stall_counters: [StallCounters; 4],
+    stalls: Mutex<StallTimer>,
 }
 
 impl WriteThrottle {
@@ -139,19 +94,8 @@ impl WriteThrottle {
         self.on.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn stopped(&self, wait: Duration) {
-        let [.., stopped] = &self.stall_counters;
-        stopped.add(wait);
-    }
-
-    pub(super) fn stats(&self) -> StallStats {
-        let [flush, level0, levels, stopped] = &self.stall_counters;
-        StallStats {
-            flush: flush.stalls(),
-            level0: level0.stalls(),
-            levels: levels.stalls(),
-            stopped: stopped.stalls(),
-        }
+    pub(super) fn stalls(&self) -> MutexGuard<'_, StallTimer> {
+        self.stalls.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -189,16 +133,11 @@ impl Store {
         }
         let Some(slowdown) = self.tree.slow() else { return Duration::ZERO };
         let mut debts = self.throttle.debts.lock().unwrap_or_else(PoisonError::into_inner);
-        debts.pay(self.env.clock.monotonic(), slowdown.rate);
+        let now = self.env.clock.monotonic();
+        debts.pay(now, slowdown.rate);
         let wait = decide(&mut debts);
-        if wait.is_zero() {
-            return wait;
-        }
-        let [flush, level0, levels, _] = &self.throttle.stall_counters;
-        match slowdown.cause {
-            Cause::Flush => flush.add(wait),
-            Cause::Level0 => level0.add(wait),
-            Cause::Levels => levels.add(wait),
+        if !wait.is_zero() {
+            self.throttle.stalls().delay(now, slowdown.cause, wait);
         }
         wait
     }
@@ -219,7 +158,7 @@ mod tests {
         use crate::exec::Progress;
         use crate::fs::sim::SimFs;
         use crate::rng::{Rng, SeededRng};
-        use crate::store::{Durability, Identity};
+        use crate::store::{Durability, Identity, StallStats, Stalls};
         use crate::{ClusterId, CommitTs, Env, Options, TimelineId};
 
         pub(super) struct Sim {
@@ -264,13 +203,14 @@ mod tests {
             }
         }
 
-        /// Returns the delay that one write causes.
-        fn one_delay(store: &Store) -> Stalls {
+        /// Lets one write be delayed, and lets more time pass than that. Returns the delay.
+        fn one_delay(Sim { store, clock, .. }: &Sim) -> Stalls {
             assert_eq!(store.pace(1 << 20), Duration::ZERO, "nobody flushes or compacts, so waiting is of no use");
             assert_eq!(store.stats().stalls, StallStats::default());
             store.throttle.enable();
             let wait = store.pace(1 << 20).as_micros() as u64;
             assert!(wait > 0);
+            clock.advance(Duration::from_secs(9));
             Stalls { count: 1, total_us: wait, max_us: wait }
         }
 
@@ -278,11 +218,11 @@ mod tests {
         fn delays_caused_by_waiting_flushes_are_counted() {
             let sim = Sim::new(&Options::tiny());
             sim.wait_until_two_memtables_wait();
-            let flush = one_delay(&sim.store);
+            let flush = one_delay(&sim);
             assert_eq!(sim.store.stats().stalls, StallStats { flush, ..StallStats::default() });
             // The total grows, and the maximum stays.
-            sim.clock.advance(Duration::from_secs(9));
             let more = sim.store.pace(1 << 19).as_micros() as u64;
+            sim.clock.advance(Duration::from_secs(9));
             assert!(more > 0 && more < flush.max_us);
             let both = Stalls { count: 2, total_us: flush.total_us + more, ..flush };
             assert_eq!(sim.store.stats().stalls.flush, both);
@@ -306,7 +246,7 @@ mod tests {
             // These sizes leave no level between the first and the last.
             let options = Options { level_base_bytes: 1 << 30, memtable_bytes: 1 << 10, level0_tables: 1, ..options };
             let sim = sim.again(&options);
-            let levels = one_delay(&sim.store);
+            let levels = one_delay(&sim);
             assert_eq!(sim.store.stats().stalls, StallStats { levels, ..StallStats::default() });
             while sim.store.maintain_step().unwrap() == Progress::Worked {}
             assert_eq!(sim.store.pace(1 << 20), Duration::ZERO);
@@ -331,6 +271,9 @@ mod tests {
                 most = most.max(store.stats().tree.levels[0].tables);
                 was_reported |= store.tree.compaction_trouble().is_some_and(|text| text.contains("cannot keep up"));
             }
+            let StallStats { flush, level0, levels, stopped } = store.stats().stalls;
+            let stalled_us = flush.total_us + level0.total_us + levels.total_us + stopped.total_us;
+            assert!((1..=1_200 * 25_000).contains(&stalled_us), "{stalled_us} us are more than have passed");
             assert!(most <= 40 && written > 1_000 && was_reported, "{most} tables, {written} writes, {was_reported}");
             while store.maintain_step().unwrap() == Progress::Worked {}
             assert_eq!((store.tree.compaction_trouble(), store.is_pacing()), (None, false));

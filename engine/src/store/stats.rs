@@ -1,8 +1,8 @@
 //! The statistics of a store.
 
 use super::Store;
-use super::pace::StallStats;
 use super::scrub::ScrubStats;
+use super::stalls::StallStats;
 use crate::log::LogStats;
 use crate::open_files::OpenFilesStats;
 use crate::space::SpaceStats;
@@ -50,7 +50,7 @@ impl Store {
         StoreStats {
             tree: self.tree.stats(),
             log: self.log.stats(),
-            stalls: self.throttle.stats(),
+            stalls: self.throttle.stalls().stats(self.env.clock.monotonic()),
             space: self.space(),
             open_files: self.open_files(),
             scrub: self.scrub_stats(),

@@ -105,7 +105,7 @@ impl StorageFacts {
         ];
         m.counters(
             "write_stall_seconds",
-            "Total time that writes were delayed, because flush or compaction could not keep up",
+            "Time during which at least one write waited, because flush or compaction could not keep up",
             stalls.map(|(reason, s)| (vec![("reason", reason.to_owned())], s.total_us as f64 / 1e6)),
         );
         let blocks = [("hit", tree.cache_hits), ("miss", tree.cache_misses)];
