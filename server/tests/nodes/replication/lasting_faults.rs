@@ -36,8 +36,14 @@ async fn slow_disks_fail_over_and_slower_ones_need_attention() {
     until_warned(&at, "disk_slow", "above 400 ms").await;
     std::fs::write(&delay, []).unwrap();
     until_well(&at).await;
-    let primary = cluster.settled().await.node_id;
     std::fs::write(&delay, [0; 300]).unwrap();
+    // Several, because the log switches to direct writes only after the first ones.
+    for _ in 0..5 {
+        let began = std::time::Instant::now();
+        crate::support::succeed(&["put", "key", "value", "--endpoints", &at, "--timeout", "60s"]);
+        assert!(began.elapsed().as_millis() >= 300, "the log is not slow: a put took {:?}", began.elapsed());
+    }
+    let primary = cluster.whole().await.node_id;
     cluster.node(primary).kill();
     crate::support::succeed(&["put", "key", "value", "--endpoints", &at, "--timeout", "60s"]);
 }
