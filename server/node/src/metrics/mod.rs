@@ -51,10 +51,12 @@ pub enum RequestKind {
     Scan,
     /// A watch, up to its start.
     Watch,
+    /// A call for a lease, a history or the usage, or a pipeline that is refused.
+    Other,
 }
 
 impl RequestKind {
-    const ALL: [Self; 4] = [Self::Write, Self::Get, Self::Scan, Self::Watch];
+    const ALL: [Self; 5] = [Self::Write, Self::Get, Self::Scan, Self::Watch, Self::Other];
 
     const fn as_str(self) -> &'static str {
         match self {
@@ -62,7 +64,13 @@ impl RequestKind {
             Self::Get => "get",
             Self::Scan => "scan",
             Self::Watch => "watch",
+            Self::Other => "other",
         }
+    }
+
+    /// The code with which a request counts if its client has stopped waiting. The node reports the same for a timeout that it notices first.
+    pub(crate) const fn code_if_abandoned(self) -> Code {
+        if matches!(self, Self::Write) { Code::Indeterminate } else { Code::NotReady }
     }
 }
 
@@ -82,7 +90,7 @@ pub struct Metrics {
     pub callers: CallerRegistry,
     requests: Family<RequestLabels, Counter>,
     /// The counter of successful requests, and their durations, for each [`RequestKind`].
-    succeeded: [(Counter, Arc<DurationHistogram>); 4],
+    succeeded: [(Counter, Arc<DurationHistogram>); RequestKind::ALL.len()],
     /// Time from appending a record until it is durable here, committed, and visible to reads.
     stages: [(&'static str, Arc<DurationHistogram>); 3],
 }

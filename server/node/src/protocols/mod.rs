@@ -3,6 +3,7 @@
 
 mod body;
 pub mod cluster_header;
+pub(crate) mod counted;
 #[cfg(any(test, feature = "sim"))]
 pub mod decoders;
 pub mod etcd;

@@ -50,6 +50,8 @@ pub struct Failure {
     pub is_idempotency_conflict: bool,
     /// With `NotReady`: whether a read has met an expired value, and has not waited yet until that is committed.
     pub is_overdue: bool,
+    /// With `NotPrimary`: whether the client only has to send the request to `primary`.
+    pub is_redirect: bool,
 }
 
 /// The committed state of a key after a write was rejected because of it.
@@ -76,6 +78,15 @@ impl Failure {
             current: None,
             is_idempotency_conflict: false,
             is_overdue: false,
+            is_redirect: false,
+        }
+    }
+
+    /// The code with which the request counts in the metrics. There, `NotPrimary` means a redirect, which is no failure of the cluster.
+    pub(crate) const fn counted_code(&self) -> Code {
+        match self.code {
+            Code::NotPrimary if !self.is_redirect => Code::NotReady,
+            code => code,
         }
     }
 

@@ -36,6 +36,7 @@ use crate::config::Config;
 use crate::events::EventLog;
 use crate::metrics::{Metrics, RequestKind};
 use crate::net::{IncompleteRequests, ReplyBudget};
+use traffic::{Execution, RequestCount};
 
 pub use failure::{Code, CurrentValue, Failure, RetryClass, without_advice};
 pub use history::{HISTORY_VALUE_BYTES, HistoryQuery, KeyChange, KeyHistory};
@@ -203,7 +204,8 @@ impl Service {
         let began = self.driver.now();
         let result = work.await;
         let took = self.driver.now().saturating_sub(began);
-        self.metrics.finished(request, took, result.as_ref().err().map(|f| f.code));
+        let failure = result.as_ref().err().map(Failure::counted_code);
+        RequestCount::current(self, request).executed(Execution { kind: request, took, failure });
         result
     }
 }

@@ -46,6 +46,7 @@ impl RoleChecks for Driver {
             format!("this node is not the primary (its role is {}){known}{trouble}", role.role.as_str()),
         );
         f.primary = role.primary_client_addr.unwrap_or_default();
+        f.is_redirect = !f.primary.is_empty();
         f.epoch = role.epoch.0;
         Err(f)
     }

@@ -173,6 +173,16 @@ impl TestService {
         tokio::spawn(async move { service.write(write).await })
     }
 
+    /// Returns what the metrics have counted, as sorted lines such as `get ok 2`.
+    pub(crate) fn counted_requests(&self) -> Vec<String> {
+        let text = self.service.metrics().text(&Default::default(), None, None, &self.host.events);
+        let samples = text.lines().filter_map(|line| line.strip_prefix("mainstay_requests_total{operation=\""));
+        let plain = |sample: &str| sample.replace("\",result=\"", " ").replace("\"}", "");
+        let mut lines: Vec<_> = samples.filter(|sample| !sample.ends_with(" 0")).map(plain).collect();
+        lines.sort();
+        lines
+    }
+
     /// Steps the clock of the cluster forward.
     pub(crate) fn skip_time(&self, skipped: Duration) {
         let store = self.driver.store().unwrap();

@@ -14,8 +14,8 @@ use crate::console::{self, TrendHistory};
 use crate::net::{self, Listener};
 use crate::protocols::cluster_header::{self, ClusterHeader};
 use crate::protocols::forward::Forwarder;
-use crate::protocols::guard;
 use crate::protocols::http::{self, failure, same_site};
+use crate::protocols::{counted, guard};
 
 /// Serves requests until `end` is canceled.
 pub(super) async fn serve(router: Router, listener: Listener, end: CancellationToken) {
@@ -26,6 +26,7 @@ pub(super) async fn serve(router: Router, listener: Listener, end: CancellationT
 pub(super) fn router(forwarder: &Arc<Forwarder>, gate: AccessGate, trend: Arc<TrendHistory>) -> Router {
     let node = forwarder.node().clone();
     let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
+    let counted = from_fn_with_state(node.service.clone(), counted::layer);
     let guarded = http::router(forwarder).merge(console::router(node.clone(), trend));
     // Programs may use any name of the node for monitoring, because it changes nothing, and then shows no keys and no callers.
     console::monitoring(node.clone())
@@ -35,4 +36,5 @@ pub(super) fn router(forwarder: &Arc<Forwarder>, gate: AccessGate, trend: Arc<Tr
         // No credentials would make an unknown path work, so the caller is not asked for any.
         .fallback(failure::unknown_path)
         .layer(header)
+        .layer(counted)
 }

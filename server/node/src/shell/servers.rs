@@ -41,7 +41,7 @@ use crate::protocols::native::admin::AdminApi;
 use crate::protocols::native::kv::KvApi;
 use crate::protocols::native::users::UsersApi;
 use crate::protocols::native::{self, ClientLimits, health};
-use crate::protocols::{self, guard};
+use crate::protocols::{self, counted, guard};
 
 type ServeResult = anyhow::Result<BoxFuture<'static, ()>>;
 
@@ -168,6 +168,7 @@ impl ServerContext {
             (&etcd::PROTOCOL, self.etcd_services.clone()),
         ];
         let routes = guarded(services.merge(forward::router(node.clone(), routers)).merge(self.trend.router()));
+        let routes = routes.layer(from_fn_with_state(node.service.clone(), counted::layer));
         Ok(serve(routes, listener, self.grpc, end.clone()).boxed())
     }
 

@@ -3,6 +3,7 @@
 mod cache;
 mod contract;
 mod counters;
+mod counting;
 mod expiry;
 mod faults;
 mod forms;

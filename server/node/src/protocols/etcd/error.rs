@@ -5,6 +5,8 @@ use mainstay_engine::codec::Malformed;
 use tonic::{Code as Grpc, Status};
 
 use super::large::READ_AT;
+use crate::protocols::counted::with_ending;
+use crate::service::traffic::Ending;
 use crate::service::{Code, Failure, MaybeOverdue, RetryClass};
 
 /// After exactly this text, etcd's Go client sends even a write again, to its next endpoint. So a node must use it only for
@@ -38,11 +40,14 @@ macro_rules! errors {
         impl From<Error> for Status {
             fn from(error: Error) -> Self {
                 match error {
-                    $(Error::$name => Self::new(Grpc::$grpc, concat!("etcdserver: ", $text)),)+
+                    $(Error::$name => {
+                        let status = Self::new(Grpc::$grpc, concat!("etcdserver: ", $text));
+                        with_ending(status, Ending::Failed(Code::$code))
+                    })+
                     Error::ReadAt(lsn) => {
                         let mut status = Self::aborted("mainstay: read this range at another node");
                         status.metadata_mut().insert(READ_AT, lsn.0.into());
-                        status
+                        with_ending(status, Ending::Elsewhere)
                     }
                     Error::Failed(failure) => status(failure),
                 }
@@ -102,6 +107,10 @@ impl From<Malformed> for Error {
 #[must_use]
 pub fn status(failure: Failure) -> Status {
     tracing::debug!(code = failure.code.as_str(), why = failure.message, "an etcd request failed");
+    with_ending(translate(&failure), Ending::Failed(failure.counted_code()))
+}
+
+fn translate(failure: &Failure) -> Status {
     let error = match failure.code {
         _ if failure.class == RetryClass::Indeterminate => Error::TimedOut,
         Code::NotPrimary | Code::NotReady => return Status::unavailable(NOT_EXECUTED),
@@ -112,14 +121,15 @@ pub fn status(failure: Failure) -> Status {
         Code::HistoryGone | Code::LogGone => Error::Compacted,
         Code::Unauthenticated => Error::InvalidToken,
         Code::PermissionDenied => Error::PermissionDenied,
-        _ => return verbatim(&failure),
+        _ => return verbatim(failure),
     };
     error.into()
 }
 
 /// Returns a status with the message of the failure.
 pub(super) fn verbatim(failure: &Failure) -> Status {
-    Status::new(Grpc::from_i32(failure.code.meaning().grpc), format!("mainstay: {failure}"))
+    let status = Status::new(Grpc::from_i32(failure.code.meaning().grpc), format!("mainstay: {failure}"));
+    with_ending(status, Ending::Failed(failure.counted_code()))
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use super::error::{Error, status, verbatim};
 use super::{EtcdApi, forward, unsupported};
 use crate::access::{Action, Caller, Credential};
 use crate::net::Connection;
+use crate::protocols::counted::OpenRequest;
 use crate::protocols::guard::{is_call, route};
 use crate::service::{Code, Failure};
 
@@ -31,8 +32,16 @@ fn action(service: &str, method: &str) -> Action {
     }
 }
 
+/// Checks and counts a call. These are not two layers, because each layer clones all below it twice for each call.
+pub(super) async fn check(State(etcd): State<EtcdApi>, request: Request, next: Next) -> Response {
+    let open = OpenRequest::of_client(etcd.service(), &request);
+    let response = open.run(execute_if_allowed(etcd, request, next)).await;
+    open.end(&response);
+    response
+}
+
 /// Executes a call only if its caller may send it. Records administrative actions and refusals in the audit log.
-pub(super) async fn check(State(etcd): State<EtcdApi>, mut request: Request, next: Next) -> Response {
+async fn execute_if_allowed(etcd: EtcdApi, mut request: Request, next: Next) -> Response {
     // gRPC would report an unknown path with status 200, which other clients take for success.
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|t| t.as_bytes().starts_with(b"application/grpc"));
     if request.method() != Method::POST || !is_grpc {
@@ -78,7 +87,7 @@ pub(super) async fn check(State(etcd): State<EtcdApi>, mut request: Request, nex
     }
     let audited = action.is_audited().then(|| caller.clone());
     request.extensions_mut().insert(caller);
-    // Not a layer of its own, because each layer clones all below it twice for each call.
+    // Not a layer of its own either.
     let response = forward::to_primary(etcd, request, next).await;
     if let Some(caller) = audited {
         caller.record(match Status::from_header_map(response.headers()).map(|s| s.code()) {

@@ -51,8 +51,9 @@ use super::native::ClientLimits;
 use crate::access::AccessGate;
 use crate::admin::Node;
 use crate::limits::Limit;
-use crate::metrics;
+use crate::metrics::RequestKind;
 use crate::net::MESSAGE_BYTES_MAX;
+use crate::service::traffic::{Execution, RequestCount};
 use crate::service::{Code, Service};
 use error::Error;
 pub(crate) use forward::PROTOCOL;
@@ -128,7 +129,8 @@ impl EtcdApi {
     async fn counted<T>(&self, work: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
         let began = Instant::now();
         let result = work.await;
-        self.service().metrics().finished(metrics::RequestKind::Write, began.elapsed(), failure_of(&result));
+        let execution = Execution { kind: RequestKind::Write, took: began.elapsed(), failure: failure_of(&result) };
+        RequestCount::current(self.service(), execution.kind).executed(execution);
         Ok(Response::new(result?))
     }
 }

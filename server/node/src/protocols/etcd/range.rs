@@ -22,7 +22,7 @@ use super::large::{DeliveryMode, LargeResponse, RangePartReader, has_parts};
 use super::{EtcdApi, failure_of};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
-use crate::service::traffic::{Kind, RequestTrace};
+use crate::service::traffic::{KeySummary, Kind, RequestTrace};
 use crate::service::{Failure, ReadOptions};
 
 /// Maximum number of keys that a call reads without a thread of its own.
@@ -97,15 +97,18 @@ fn is_page(r: &RangeRequest) -> bool {
         && [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision] == [0; 4]
 }
 
+/// Returns what a trace needs to know about a request.
+fn summary(request: &RangeRequest) -> (Kind, KeySummary) {
+    let kind = if request.range_end.is_empty() { Kind::Get } else { Kind::Scan };
+    let target = KeySpan::new(&request.key, &request.range_end).target();
+    (kind, target.into_iter().collect())
+}
+
 /// Counts and times a read up to its response. Parts that are sent later add their own time.
 pub(super) async fn traced<T>(trace: &RequestTrace, read: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let _timer = trace.timer();
     let result = read.await;
-    // The replica counts it.
     let is_left_to_replica = matches!(result, Err(Error::ReadAt(_)));
-    if is_left_to_replica {
-        trace.skip_metrics();
-    }
     trace.end(failure_of(&result).filter(|_| !is_left_to_replica));
     result
 }
@@ -142,9 +145,8 @@ impl EtcdApi {
     }
 
     pub(super) fn trace_range(&self, caller: &Caller, request: &RangeRequest) -> Arc<RequestTrace> {
-        let kind = if request.range_end.is_empty() { Kind::Get } else { Kind::Scan };
-        let target = KeySpan::new(&request.key, &request.range_end).target();
-        Arc::new(self.service().trace(kind, caller.request_sender(), target.into_iter().collect()))
+        let (kind, keys) = summary(request);
+        Arc::new(self.service().trace(kind, caller.request_sender(), keys))
     }
 
     /// Checks a request, and chooses its view. Also returns the newest LSN.
@@ -198,8 +200,8 @@ impl EtcdApi {
 
     /// Reads a range into memory, as a part of another call.
     pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
-        let trace = self.trace_range(caller, &request);
-        trace.skip_metrics();
+        let (kind, keys) = summary(&request);
+        let trace = Arc::new(self.service().trace_part(kind, caller.request_sender(), keys));
         Ok(traced(&trace, self.answer_range(caller, request, DeliveryMode::Whole, &trace)).await?.0)
     }
 

@@ -27,6 +27,7 @@ use super::{CHECKSUM, COMMITTED, ForwardableProtocol, ForwardedMarker, LENGTH, P
 use crate::admin::Node;
 use crate::limits::Limit;
 use crate::net::{ChannelPool, Connection, MESSAGE_BYTES_MAX, ReplyBudget};
+use crate::service::traffic::Ending;
 use crate::service::{Code, Failure, RetryClass, deadline};
 
 /// Maximum time that a request waits for a primary that takes it. An election usually takes much less.
@@ -258,6 +259,7 @@ impl Forwarder {
         let mut response = Response::new(whole(answers.send(data, from), trailers));
         *response.status_mut() = head.status;
         *response.headers_mut() = head.headers;
+        response.extensions_mut().insert(Ending::Elsewhere);
         Ok(response)
     }
 }

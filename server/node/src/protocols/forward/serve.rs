@@ -21,6 +21,7 @@ use crate::access::{Action, Caller};
 use crate::admin::Node;
 use crate::net::{CertificateKind, Connection, MESSAGE_BYTES_MAX};
 use crate::protocols::body::receive;
+use crate::protocols::counted::OpenRequest;
 
 /// Maximum size of an envelope. The largest message must fit, with its headers.
 const ENVELOPE_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (1 << 20);
@@ -65,10 +66,12 @@ async fn execute(
     let found = receiver.routers.iter().find(|(protocol, _)| protocol.name == envelope.protocol);
     let (protocol, router) = found.ok_or((StatusCode::NOT_FOUND, "it does not serve this protocol"))?;
     let request = envelope.into_request(connection).ok_or(DAMAGED)?;
-    let Ok(response) = router.clone().call(request).await;
+    let open = OpenRequest::of_node(service, &request);
+    let Ok(response) = open.run(router.clone().call(request)).await;
     if (protocol.is_not_executed)(&response) && !is_primary() {
         return Err(NOT_PRIMARY);
     }
+    open.end(&response);
     let (mut head, body) = response.into_parts();
     let Ok(body) = body.collect().await else { return Ok(StatusCode::INTERNAL_SERVER_ERROR.into_response()) };
     let trailers = body.trailers().cloned();

@@ -6,6 +6,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use crate::service::traffic::Ending;
 use crate::service::{Code, Failure, RetryClass};
 
 /// The body of every failed request.
@@ -27,13 +28,17 @@ pub(super) struct ErrorBody {
     version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<&'static str>,
+    /// How the request counts in the metrics, if it has failed with one of the node's codes.
+    #[serde(skip)]
+    ending: Option<Ending>,
 }
 
 impl ErrorBody {
     /// Returns the response. It has this body in its extensions, so that a layer can complete it.
     pub(super) fn respond(self, status: StatusCode) -> Response {
         let text = serde_json::to_string(&self).unwrap_or_default() + "\n";
-        (status, [(CONTENT_TYPE, "application/json")], Extension(self), text).into_response()
+        (status, [(CONTENT_TYPE, "application/json")], self.ending.map(Extension), Extension(self), text)
+            .into_response()
     }
 }
 
@@ -55,6 +60,7 @@ impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let Self(status, failure) = self;
         let refusal = ErrorBody {
+            ending: Some(Ending::Failed(failure.counted_code())),
             error: failure.message,
             code: failure.code.as_str(),
             primary: failure.primary,

@@ -17,8 +17,10 @@ use prost::Message;
 use tonic::{Code as GrpcCode, Request, Status};
 use tonic_reflection::server::v1::{ServerReflection, ServerReflectionServer};
 
+use super::counted::with_ending;
 use super::guard;
 use crate::service::Failure;
+use crate::service::traffic::Ending;
 
 /// Describes an administrative action for the audit log. Returns the message.
 pub(super) fn noted<T>(request: Request<T>, object: impl FnOnce(&T) -> String) -> Result<T, Status> {
@@ -45,8 +47,9 @@ pub fn status(f: Failure) -> Status {
     tracing::debug!(code = f.code.as_str(), "a request failed");
     let grpc = GrpcCode::from_i32(f.code.meaning().grpc);
     let message = f.message.clone();
+    let ending = Ending::Failed(f.counted_code());
     let detail = ErrorDetail { message: String::new(), ..detail(f) };
-    Status::with_details(grpc, message, detail.encode_to_vec().into())
+    with_ending(Status::with_details(grpc, message, detail.encode_to_vec().into()), ending)
 }
 
 fn detail(f: Failure) -> ErrorDetail {

@@ -10,6 +10,7 @@
 mod reads;
 #[cfg(test)]
 mod tests;
+mod unanswered;
 mod write_keys;
 
 use std::pin::pin;
@@ -38,6 +39,7 @@ use crate::service::{
     Ack, AppendedWrite, Code, Failure, ReadOptions, RejectedWrite, Service, UnacknowledgedWrites, Write, deadline_after,
 };
 use reads::{PendingGet, PendingGets};
+use unanswered::UnansweredRequests;
 use write_keys::WriteKeys;
 
 /// Maximum number of requests in progress on one stream. Then the task reads no further ones, and the client has to wait.
@@ -79,17 +81,29 @@ struct Ticket {
 
 impl Ticket {
     const fn new(request: &v1::Request, arrived: Instant) -> Self {
-        let call = if matches!(request.request, Some(Kind::Get(_))) { Call::Get } else { Call::Write };
-        Self { number: request.number, call, arrived, keys: None }
+        Self { number: request.number, call: call(request), arrived, keys: None }
     }
 
     /// Counts the request as finished. Call this when its reply is sent, so that its time includes the wait for the client.
     #[inline]
-    fn count(self, now: Instant, service: &Service, failure: Option<Code>, describe: impl FnOnce() -> SlowRequest) {
+    fn count(
+        self,
+        now: Instant,
+        unanswered: &mut UnansweredRequests,
+        failure: Option<Code>,
+        describe: impl FnOnce() -> SlowRequest,
+    ) {
         let took = now - self.arrived;
-        service.metrics().finished(self.call, took, failure);
+        unanswered.finish(self.call, took, failure);
+        // Otherwise, a user that exceeds its quota would fill the list of slow requests.
+        if failure == Some(Code::QuotaExceeded) {
+            return;
+        }
         let kind = if self.call == Call::Get { traffic::Kind::Get } else { traffic::Kind::Write };
-        service.traffic().finished(kind, now, took, || SlowRequest { error: failure.map(Code::as_str), ..describe() });
+        unanswered
+            .service()
+            .traffic()
+            .finished(kind, now, took, || SlowRequest { error: failure.map(Code::as_str), ..describe() });
     }
 
     fn reply(self, answer: Result<Answer, Failure>) -> v1::Reply {
@@ -109,15 +123,15 @@ struct ReadyReplies {
 
 impl ReadyReplies {
     fn push(&mut self, ticket: Ticket, answer: Result<Answer, Failure>) {
-        self.tickets.push((ticket, answer.as_ref().err().map(|f| f.code)));
+        self.tickets.push((ticket, answer.as_ref().err().map(Failure::counted_code)));
         self.replies.push(ticket.reply(answer));
     }
 
     /// Returns the replies for a message that is sent now.
-    fn take(&mut self, now: Instant, service: &Service, origin: &RequestSender) -> Vec<v1::Reply> {
+    fn take(&mut self, now: Instant, unanswered: &mut UnansweredRequests, origin: &RequestSender) -> Vec<v1::Reply> {
         for (ticket, failure) in self.tickets.drain(..) {
             let keys = || ticket.keys.map(|number| self.write_keys.get(number).clone()).unwrap_or_default();
-            ticket.count(now, service, failure, || SlowRequest {
+            ticket.count(now, unanswered, failure, || SlowRequest {
                 sender: origin.clone(),
                 keys: keys(),
                 ..SlowRequest::default()
@@ -154,6 +168,7 @@ struct Pipeline {
     writes: UnacknowledgedWrites<Ticket>,
     reads: PendingGets,
     ready: ReadyReplies,
+    unanswered: UnansweredRequests,
 }
 
 impl Pipeline {
@@ -161,6 +176,7 @@ impl Pipeline {
         let writes = UnacknowledgedWrites::new(service.clone(), Ack::Committed);
         Self {
             reads: PendingGets::new(service.clone(), caller.request_sender()),
+            unanswered: UnansweredRequests::new(service.clone()),
             service,
             origin: caller.request_sender(),
             permit: caller.into_pipeline(),
@@ -193,7 +209,7 @@ impl Pipeline {
                 room = replies.reserve(), if !must_yield && (!self.ready.replies.is_empty() || self.reads.need_room()) => {
                     // Otherwise, the client has closed the stream.
                     let Ok(room) = room else { return };
-                    let message = self.reads.next_message(&mut self.ready);
+                    let message = self.reads.next_message(&mut self.ready, &mut self.unanswered);
                     self.open -= message.len();
                     if !message.is_empty() {
                         room.send(Ok(v1::Replies { replies: message }));
@@ -221,7 +237,10 @@ impl Pipeline {
                 }
             };
             match message {
-                Some(Ok(message)) => (arrived, requests_left) = (Instant::now(), message.requests.into_iter()),
+                Some(Ok(message)) => {
+                    message.requests.iter().for_each(|request| self.unanswered.add(call(request)));
+                    (arrived, requests_left) = (Instant::now(), message.requests.into_iter());
+                }
                 Some(Err(refused)) => {
                     // The client can only learn the reason if it still takes replies.
                     let _ = self.replies.try_send(Err(refused));
@@ -244,10 +263,6 @@ impl Pipeline {
                 Ok(wait) => {
                     let due = move |()| GroupResults { due: Some((arrived, request)), ..GroupResults::default() };
                     self.run_group(bytes, tokio::time::sleep(wait).map(due));
-                }
-                // The meter of the caller has counted it.
-                Err(f) if f.code == Code::QuotaExceeded => {
-                    self.ready.replies.push(Ticket::new(&request, arrived).reply(Err(f)));
                 }
                 Err(f) => self.ready.push(Ticket::new(&request, arrived), Err(f)),
             }
@@ -332,6 +347,10 @@ impl Pipeline {
             self.resume(arrived, request);
         }
     }
+}
+
+const fn call(request: &v1::Request) -> Call {
+    if matches!(request.request, Some(Kind::Get(_))) { Call::Get } else { Call::Write }
 }
 
 const fn action(request: &v1::Request) -> Action {

@@ -3,6 +3,7 @@
 //! All of this stays in memory of a fixed size. Keys can be secrets, so it must never reach metrics, logs or a diagnosis.
 
 mod busiest;
+mod count;
 mod sampler;
 mod slow;
 mod trace;
@@ -14,6 +15,7 @@ use mainstay_proto::v1;
 use tokio::time::Instant;
 
 use super::{Failure, Operation, Service};
+pub(crate) use count::{Ending, Execution, RequestCount};
 use sampler::Sampler;
 use slow::SlowLog;
 pub use slow::{Kind, SlowRequest};

@@ -1,7 +1,7 @@
 //! Follows a request through the tasks and threads that work for it.
 //!
 //! Its duration is the sum of its timers, so a scan leaves out the waits for its reader. When its trace is dropped, the
-//! request counts in the metrics and may be kept as a slow one. That also happens to a request that its client has canceled.
+//! request's count gets its duration and result. It may also be kept as a slow request, even if its client has canceled it.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use mainstay_engine::{Epoch, Lsn};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{KeySummary, Kind, RequestSender, SlowRequest};
+use super::{Execution, KeySummary, Kind, RequestCount, RequestSender, SlowRequest};
 use crate::metrics::RequestKind;
 use crate::service::{Code, Entry, Failure, ReadOptions, Service, Write, WriteOutcome};
 
@@ -20,6 +20,8 @@ pub struct RequestTrace {
     kind: Kind,
     sender: RequestSender,
     keys: KeySummary,
+    /// `None` for a part of another request.
+    count: Option<(RequestKind, RequestCount)>,
     progress: Mutex<Progress>,
 }
 
@@ -31,7 +33,6 @@ struct Progress {
     returned: Option<u64>,
     /// `None` until the request has succeeded or failed.
     result: Option<Result<(), Code>>,
-    skips_metrics: bool,
 }
 
 /// Adds the time until it is dropped to a trace.
@@ -48,11 +49,6 @@ impl RequestTrace {
     /// Sets the result. A scan that has started well can still fail.
     pub fn end(&self, failure: Option<Code>) {
         self.progress.lock().result = Some(failure.map_or(Ok(()), Err));
-    }
-
-    /// Leaves the request out of the metrics, because it is a part of another one.
-    pub fn skip_metrics(&self) {
-        self.progress.lock().skips_metrics = true;
     }
 
     /// Counts entries that were read, whether they are returned or not.
@@ -86,15 +82,10 @@ impl Drop for TraceTimer<'_> {
 
 impl Drop for RequestTrace {
     fn drop(&mut self) {
-        let Progress { took, examined, returned, result, skips_metrics } = *self.progress.get_mut();
-        let request = match self.kind {
-            Kind::Get => Some(RequestKind::Get),
-            Kind::Write => Some(RequestKind::Write),
-            Kind::Scan => Some(RequestKind::Scan),
-            Kind::History => None,
-        };
-        if let Some((request, result)) = request.zip(result).filter(|_| !skips_metrics) {
-            self.service.metrics.finished(request, took, result.err());
+        let Progress { took, examined, returned, result } = *self.progress.get_mut();
+        if let Some((kind, count)) = self.count.take() {
+            let failure = result.map_or(Some(kind.code_if_abandoned()), Result::err);
+            count.executed(Execution { kind, took, failure });
         }
         self.service.traffic.finished(self.kind, Instant::now(), took, || SlowRequest {
             sender: std::mem::take(&mut self.sender),
@@ -110,7 +101,21 @@ impl Service {
     /// Starts the trace of a request.
     #[must_use]
     pub fn trace(&self, kind: Kind, sender: RequestSender, keys: KeySummary) -> RequestTrace {
-        RequestTrace { service: self.clone(), kind, sender, keys, progress: Mutex::default() }
+        let counted_as = match kind {
+            Kind::Get => RequestKind::Get,
+            Kind::Write => RequestKind::Write,
+            Kind::Scan => RequestKind::Scan,
+            Kind::History => RequestKind::Other,
+        };
+        let mut trace = self.trace_part(kind, sender, keys);
+        trace.count = Some((counted_as, RequestCount::current(self, counted_as)));
+        trace
+    }
+
+    /// Starts the trace of a part of a request. It can be kept as a slow request, but does not count in the metrics.
+    #[must_use]
+    pub fn trace_part(&self, kind: Kind, sender: RequestSender, keys: KeySummary) -> RequestTrace {
+        RequestTrace { service: self.clone(), kind, sender, keys, count: None, progress: Mutex::default() }
     }
 
     /// [`Service::get`] for a request of a client, which is counted and timed.

@@ -70,9 +70,8 @@ impl EtcdApi {
             )?;
         }
         let (kind, keys) = used.summary();
-        let trace = self.service().trace(kind, caller.request_sender(), keys);
         // The metrics count whole calls, and a lock runs several transactions.
-        trace.skip_metrics();
+        let trace = self.service().trace_part(kind, caller.request_sender(), keys);
         let _timer = trace.timer();
         let result = match used.writes.is_empty() {
             true => self.service().past_overdue(ReadOptions::default(), || self.read_only(&txn, &used, &trace)).await,

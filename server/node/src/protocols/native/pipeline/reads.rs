@@ -18,7 +18,7 @@ use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::{Answer, ReadyReplies, Ticket, kv};
+use super::{Answer, ReadyReplies, Ticket, UnansweredRequests, kv};
 use crate::net::ReplyBudget;
 use crate::service::traffic::{KeySummary, RequestSender, SlowRequest};
 use crate::service::{DISK_READS_MAX, Entry, EntryArena, Failure, ReadOptions, Service, not_arrived};
@@ -140,12 +140,16 @@ impl PendingGets {
 
     /// Returns the next message: the replies in `ready`, and as many answers as fit. A large answer goes before them only if
     /// the last message had no room for it, so neither can starve the other.
-    pub(super) fn next_message(&mut self, ready: &mut ReadyReplies) -> Vec<v1::Reply> {
+    pub(super) fn next_message(
+        &mut self,
+        ready: &mut ReadyReplies,
+        unanswered: &mut UnansweredRequests,
+    ) -> Vec<v1::Reply> {
         let start = Instant::now();
         if let Some(executed) = self.alone.take() {
-            return vec![self.reply(start, executed)];
+            return vec![self.reply(start, executed, unanswered)];
         }
-        let mut message = ready.take(start, &self.service, &self.origin);
+        let mut message = ready.take(start, unanswered, &self.origin);
         let (mut now, mut bytes, mut memory) = (start, 0, EntryArena::default());
         while now - start < TIME_SLICE && self.need_room() {
             let executed = self.executed.pop_front().or_else(|| self.execute_next(now, &mut memory));
@@ -162,7 +166,7 @@ impl PendingGets {
                 }
                 break;
             }
-            message.push(self.reply(now, executed));
+            message.push(self.reply(now, executed, unanswered));
             if bytes >= bytes_max {
                 break;
             }
@@ -170,11 +174,16 @@ impl PendingGets {
         message
     }
 
-    fn reply(&mut self, now: Instant, ExecutedGet { read, answer, .. }: ExecutedGet) -> v1::Reply {
+    fn reply(
+        &mut self,
+        now: Instant,
+        ExecutedGet { read, answer, .. }: ExecutedGet,
+        unanswered: &mut UnansweredRequests,
+    ) -> v1::Reply {
         self.bytes -= read.bytes;
         let found = answer.as_ref().map_or(&[][..], |answer| &answer.found);
         self.service.traffic().get(&self.origin, &read.keys, found.iter().map(|kv| (&*kv.key, kv.value.len())));
-        read.ticket.count(now, &self.service, answer.as_ref().err().map(|f| f.code), || SlowRequest {
+        read.ticket.count(now, unanswered, answer.as_ref().err().map(Failure::counted_code), || SlowRequest {
             sender: self.origin.clone(),
             keys: KeySummary::of_keys(&read.keys),
             returned: found.len() as u64,

@@ -130,3 +130,19 @@ async fn a_stream_is_read_only_while_fewer_requests_than_the_limit_lack_their_re
     client.take(1).await;
     assert!(is_all_read(&client));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_count_as_failed_if_their_stream_ends_before_the_reply() {
+    let node = TestService::start().await;
+    let (mut client, task) = Client::connect(&node);
+    let task = tokio::spawn(task);
+    client.send([get(1, HOT)]);
+    client.take(1).await;
+    let stalls = (node.fs.stall_reads(), node.fs.stall_syncs());
+    client.send([put(), get(2, &cold(2))]);
+    until_held(&stalls.0, 1).await;
+    client.requests.try_send(Err(Status::cancelled("the client has given up"))).unwrap();
+    soon("the end of the stream", task).await.unwrap();
+    drop(stalls);
+    assert_eq!(node.counted_requests(), ["get NOT_READY 1", "get ok 1", "write INDETERMINATE 1"]);
+}
