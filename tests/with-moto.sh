@@ -4,12 +4,12 @@
 #   tests/with-moto.sh cargo test --workspace -- --include-ignored s3::
 #
 # Needs `moto[server]` from PyPI, in python3 or the interpreter that PYTHON names. The server listens on a free port of 127.0.0.1, or of
-# MOTO_ADDRESS.
+# MOTO_ADDRESS. The command finds the bucket in MAINSTAY_TEST_S3_URL, and the ID of the server's process in MOTO_PID.
 set -euo pipefail
 PYTHON=${PYTHON:-python3}
 ADDRESS=${MOTO_ADDRESS:-127.0.0.1}
 LOG=$(mktemp)
-trap 'kill "${MOTO:-}" 2>/dev/null || true; rm -f "$LOG"' EXIT
+trap 'kill "${MOTO_PID:-}" 2>/dev/null || true; rm -f "$LOG"' EXIT
 
 PORT=$("$PYTHON" -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])')
 # Moto checks "create only if absent" and writes in two steps, so two requests could both succeed. Let them take turns.
@@ -27,7 +27,7 @@ def app(request, respond):
         return moto(request, respond)
 run_simple(sys.argv[1], int(sys.argv[2]), app, threaded=True, request_handler=MotoRequestHandler)
 PY
-MOTO=$!
+export MOTO_PID=$!
 export AWS_ACCESS_KEY_ID=ci AWS_SECRET_ACCESS_KEY=ci-secret AWS_REGION=us-east-1
 "$PYTHON" - "$ADDRESS:$PORT" <<'PY' || { tail -n 30 "$LOG" >&2; exit 1; }
 import sys, time, boto3
