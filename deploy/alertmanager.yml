@@ -2,11 +2,12 @@
 route:
   group_by: [job, alertname]
   receiver: ticket
+  # With the default of 30 s, the warning about an RPO of a minute could arrive after that RPO is missed.
+  group_wait: 5s
   repeat_interval: 24h
   routes:
     - matchers: [severity="critical"]
       receiver: page
-      group_wait: 10s
       repeat_interval: 1h
 
 receivers:
@@ -16,7 +17,7 @@ receivers:
 inhibit_rules:
   # Without a primary, these are only symptoms.
   - source_matchers: [alertname="MainstayNoPrimary"]
-    target_matchers: ['alertname=~"MainstayRequestsFailing|MainstayWritesSlow"']
+    target_matchers: ['alertname=~"MainstayRequestsFailing|MainstayWritesBlocked|MainstayWritesSlow"']
     equal: [job]
   # A page replaces the ticket for the same objective.
   - source_matchers: [alertname="MainstayRpoViolated"]

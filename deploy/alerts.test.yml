@@ -16,7 +16,7 @@ tests:
       - { series: 'mainstay_replica_lag_seconds{job="db", instance="b", node="1"}', values: 0x100 90x3 0x140 }
       - { series: 'mainstay_degraded{job="db", instance="b"}', values: 0x100 1x3 0x140 }
       - { series: 'mainstay_has_trouble{job="db", instance="a"}', values: 0x100 1x3 0x140 }
-      - { series: 'mainstay_archive_lag_seconds{job="db", instance="b"}', values: 1x120 70x1 0x120 }
+      - { series: 'mainstay_archive_lag_seconds{job="db", instance="b"}', values: 1x120 9x1 0x120 }
       - { series: 'mainstay_archive_pending_log_bytes{job="db", instance="b"}', values: 0x240 }
       - { series: 'mainstay_archive_pending_log_max_bytes{job="db", instance="b"}', values: 0x240 }
       - { series: 'mainstay_rpo_seconds{job="db", instance="b", failure="all_nodes"}', values: 1x240 }
@@ -34,6 +34,7 @@ tests:
       - { series: 'mainstay_requests_total{job="db", operation="write", result="ok"}', values: 0+1000x240 }
       - { series: 'mainstay_requests_total{job="db", operation="write", result="CONDITION_FAILED"}', values: 0+900x240 }
       - { series: 'mainstay_requests_total{job="db", operation="write", result="OVERLOADED"}', values: 0+1x240 }
+      - { series: 'mainstay_requests_total{job="db", operation="write", result="NOT_PRIMARY"}', values: 0+500x240 }
       - { series: 'mainstay_request_duration_seconds_bucket{job="db", operation="write", le="0.01"}', values: 0+1000x240 }
       - { series: 'mainstay_request_duration_seconds_bucket{job="db", operation="write", le="+Inf"}', values: 0+1000x240 }
     promql_expr_test:
@@ -304,7 +305,7 @@ tests:
       - alertname: MainstayArchiveBehind
         eval_time: 10m
         exp_alerts:
-          - exp_labels: { severity: warning, job: db, instance: a }
+          - exp_labels: { severity: warning, job: db }
             exp_annotations:
               summary: The archive is behind
               description: The loss of all nodes would cost the last 10m 0s of writes.
@@ -337,7 +338,7 @@ tests:
       - alertname: MainstayRpoAtRisk
         eval_time: 10m
         exp_alerts:
-          - exp_labels: { severity: warning, job: db, instance: a }
+          - exp_labels: { severity: warning, job: db }
             exp_annotations:
               summary: The objective recovery.rpo is violated, or nearly
               description: >-
@@ -346,10 +347,10 @@ tests:
       - alertname: MainstayRtoAtRisk
         eval_time: 50m
         exp_alerts:
-          - exp_labels: { severity: warning, job: db, instance: a }
+          - exp_labels: { severity: warning, job: db }
             exp_annotations:
               summary: The objective recovery.rto is violated, or nearly
-              description: A restore of one node would take 90% of the time that recovery.rto allows.
+              description: After the loss of all nodes, cluster db would need 90% of the time that recovery.rto allows to commit a write again.
               runbook: mainstay runbook restore-too-slow
     promql_expr_test:
       - <<: *firing
@@ -429,7 +430,8 @@ tests:
     input_series:
       - { series: 'mainstay_role{job="db", instance="a", role="primary"}', values: 1x30 }
       - { series: 'mainstay_requests_total{job="db", operation="write", result="ok"}', values: 0+1000x30 }
-      - { series: 'mainstay_requests_total{job="db", operation="get", result="NOT_READY"}', values: 0+100x30 }
+      - { series: 'mainstay_requests_total{job="db", operation="get", result="NOT_FETCHED"}', values: 0+100x30 }
+      - { series: 'mainstay_requests_total{job="db", operation="write", result="NOT_PRIMARY"}', values: 0+500x30 }
       - { series: 'mainstay_request_duration_seconds_bucket{job="db", operation="write", le="0.5"}', values: 0+900x30 }
       - { series: 'mainstay_request_duration_seconds_bucket{job="db", operation="write", le="1"}', values: 0+1000x30 }
       - { series: 'mainstay_request_duration_seconds_bucket{job="db", operation="write", le="+Inf"}', values: 0+1000x30 }

@@ -4,6 +4,10 @@
 # warning:  act within a day.
 #
 # Each cluster needs a scrape job of its own. The annotation `runbook` is the command that prints what to do.
+#
+# Only the primary has the metrics of the cluster. So that a failover neither ends an alert nor restarts its wait, such a rule drops the
+# label `instance`, and uses the last value that any primary has reported: `last_over_time(max by (job) (...)[2m:])`. Two minutes
+# cover the time until the new primary is scraped. The range is longer where that node must first ask the repository.
 
 groups:
   - name: mainstay
@@ -24,8 +28,10 @@ groups:
           runbook: mainstay runbook no-primary
 
       - alert: MainstayWritesBlocked
-        # Without the instance, so that a failover does not restart the wait.
-        expr: max by (job) (mainstay_findings{kind="writes_blocked"}) > 0
+        # A primary without the finding counts as 0.
+        expr: >-
+          last_over_time(max by (job) (
+          mainstay_findings{kind="writes_blocked"} or 0 * (mainstay_role{role="primary"} == 1))[2m:]) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -47,44 +53,48 @@ groups:
       - alert: MainstaySurvivesNoFailure
         # A cluster of one or two nodes never survives a failure, and in mode async none is without loss.
         expr: >-
-          mainstay_tolerated_failures == 0 and mainstay_cluster_members > 2
-          unless on (job, instance) mainstay_commit_mode_info{mode="async"}
-          or mainstay_tolerated_failures_with_loss == 0 and mainstay_cluster_members > 2
+          last_over_time(min by (job) (
+          (mainstay_tolerated_failures_with_loss
+          or (mainstay_tolerated_failures unless on (job, instance) mainstay_commit_mode_info{mode="async"}))
+          and mainstay_cluster_members > 2)[2m:]) == 0
         for: 15m
         labels: { severity: critical }
         annotations:
           summary: The next failure of a node stops the cluster
-          description: Primary {{ $labels.instance }} has had too few up-to-date nodes for 15 minutes to survive a failure.
+          description: Cluster {{ $labels.job }} has had too few up-to-date nodes for 15 minutes to survive a failure.
           runbook: mainstay runbook survives-no-failure
 
       - alert: MainstayZoneCritical
         # If no node may fail at all, the alert above says so, or the cluster is not meant to survive a failure.
         expr: >-
-          mainstay_survives_zone_loss == 0
-          and (mainstay_tolerated_failures > 0 or mainstay_tolerated_failures_with_loss > 0)
+          last_over_time(min by (job) (
+          mainstay_survives_zone_loss and (mainstay_tolerated_failures > 0 or mainstay_tolerated_failures_with_loss > 0))[2m:]) == 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: The loss of one zone stops the cluster
-          description: For 15 minutes, too many of the nodes that primary {{ $labels.instance }} needs have shared a zone.
+          description: For 15 minutes, too many of the nodes that cluster {{ $labels.job }} needs have shared a zone.
           runbook: mainstay runbook zone-critical
 
       - alert: MainstayNodeLost
-        expr: mainstay_replica_connected == 0
+        # An old value counts only while there is no primary, because the node may have returned and become the primary.
+        expr: >-
+          min by (job, node) (mainstay_replica_connected
+          or (last_over_time(mainstay_replica_connected[2m]) unless on (job) mainstay_role{role="primary"} == 1)) == 0
         for: 2m
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.node }} is not connected
-          description: Node {{ $labels.node }} has not been connected to primary {{ $labels.instance }} for 2 minutes.
+          description: Node {{ $labels.node }} has not been connected to the primary of {{ $labels.job }} for 2 minutes.
           runbook: mainstay runbook node-lost
 
       - alert: MainstayReplicaLagging
-        expr: mainstay_replica_lag_seconds > 30 and mainstay_replica_connected == 1
+        expr: last_over_time(max by (job, node) (mainstay_replica_lag_seconds and mainstay_replica_connected == 1)[2m:]) > 30
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: Node {{ $labels.node }} cannot keep up
-          description: Node {{ $labels.node }} is {{ $value | humanizeDuration }} behind primary {{ $labels.instance }}.
+          description: Node {{ $labels.node }} is {{ $value | humanizeDuration }} behind the primary of {{ $labels.job }}.
           runbook: mainstay runbook replica-lagging
 
       - alert: MainstayStandbyBehind
@@ -101,8 +111,7 @@ groups:
           runbook: mainstay runbook standby-behind
 
       - alert: MainstayLinkDown
-        # Without the instance, so that a failover does not restart the wait.
-        expr: max by (job, link) (mainstay_link_up) == 0
+        expr: last_over_time(max by (job, link) (mainstay_link_up)[2m:]) == 0
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -113,9 +122,9 @@ groups:
       - alert: MainstayLinkBehind
         # Also if it is unknown what the other cluster has.
         expr: >-
-          max by (job, link) (mainstay_link_up)
-          unless on (job, link)
-          mainstay_link_rpo_seconds <= on (job, instance) group_left () mainstay_link_rpo_objective_seconds
+          last_over_time(max by (job, link) (
+          mainstay_link_rpo_seconds > bool on (job, instance) group_left () mainstay_link_rpo_objective_seconds
+          or 0 * mainstay_link_up + 1)[2m:]) == 1
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -124,7 +133,7 @@ groups:
           runbook: mainstay runbook link-behind
 
       - alert: MainstayLinkClocksDiffer
-        expr: max by (job, link) (mainstay_link_clock_difference_seconds) > 5
+        expr: last_over_time(max by (job, link) (mainstay_link_clock_difference_seconds)[2m:]) > 5
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -144,12 +153,14 @@ groups:
           runbook: mainstay runbook link-conflicts
 
       - alert: MainstayDegraded
-        expr: mainstay_degraded == 1 unless on (job, instance) mainstay_findings{kind="writes_blocked"}
+        expr: >-
+          last_over_time(max by (job) (
+          mainstay_degraded unless on (job, instance) mainstay_findings{kind="writes_blocked"})[2m:]) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: Writes have fewer copies than intended
-          description: Primary {{ $labels.instance }} goes on without a node that does not keep up.
+          description: Cluster {{ $labels.job }} goes on without a node that does not keep up.
           runbook: mainstay runbook degraded
 
       - alert: MainstayNodeInTrouble
@@ -165,9 +176,23 @@ groups:
           description: Node {{ $labels.instance }} has reported a problem for 5 minutes; `mainstay status` names it.
           runbook: mainstay runbook node-in-trouble
 
+      # The time before which all writes are archived. A new primary does not know it until the repository answers, and reports
+      # nothing or the age of its whole log. So the rule below uses the latest time that any primary has reported.
+      - record: mainstay:archived_until:timestamp_seconds
+        expr: max by (job) (timestamp(mainstay_archive_lag_seconds) - mainstay_archive_lag_seconds)
+
+      # The lag of the archive. While no primary reports it, it keeps its last value. It grows again from 40 s on, because a healthy
+      # failover takes less, including two scrapes. Without any primary, clients cannot write, and MainstayNoPrimary takes over.
+      - record: mainstay:archive_lag:seconds
+        expr: >-
+          max by (job) (timestamp(mainstay_archive_lag_seconds)) - max_over_time(mainstay:archived_until:timestamp_seconds[1d])
+          or (time() - max_over_time(mainstay:archived_until:timestamp_seconds[1d]) > 40
+          and on (job) last_over_time(mainstay_archive_failing[35s]))
+          or min by (job) (last_over_time(mainstay_archive_lag_seconds[2m]))
+
       - alert: MainstayArchiveBehind
         # With the objective `recovery.rpo`, the next two alerts replace this one.
-        expr: mainstay_archive_lag_seconds > 60 unless on (job, instance) mainstay_rpo_objective_seconds
+        expr: mainstay:archive_lag:seconds > 60 unless on (job) last_over_time(mainstay_rpo_objective_seconds[2m])
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -176,9 +201,9 @@ groups:
           runbook: mainstay runbook archive-behind
 
       - alert: MainstayRpoAtRisk
-        # Only clusters with the objective `recovery.rpo` have its metric.
-        expr: mainstay_archive_lag_seconds / mainstay_rpo_objective_seconds > 0.5
-        for: 2m
+        # Only clusters with the objective `recovery.rpo` have its metric. The lag is itself a wait, so these two alerts have no `for`.
+        # A scrape and an evaluation can each take 15 s longer, which leaves 6 s of an objective of one minute.
+        expr: mainstay:archive_lag:seconds / last_over_time(max by (job) (mainstay_rpo_objective_seconds)[2m:]) > 0.4
         labels: { severity: warning }
         annotations:
           summary: The objective recovery.rpo is violated, or nearly
@@ -188,8 +213,7 @@ groups:
           runbook: mainstay runbook archive-behind
 
       - alert: MainstayRpoViolated
-        expr: mainstay_archive_lag_seconds > mainstay_rpo_objective_seconds
-        for: 2m
+        expr: mainstay:archive_lag:seconds > last_over_time(max by (job) (mainstay_rpo_objective_seconds)[2m:])
         labels: { severity: critical }
         annotations:
           summary: The objective recovery.rpo is violated
@@ -197,83 +221,95 @@ groups:
           runbook: mainstay runbook archive-behind
 
       - alert: MainstayArchiveGapAhead
-        expr: mainstay_archive_pending_log_bytes > 0.5 * mainstay_archive_pending_log_max_bytes
+        # A new primary reports 0 bytes until it knows the lag.
+        expr: >-
+          last_over_time(max by (job) (
+          mainstay_archive_pending_log_bytes / mainstay_archive_pending_log_max_bytes and mainstay_archive_lag_seconds)[10m:]) > 0.5
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: The archive will soon have a gap
           description: >-
-            {{ $value | humanize1024 }}B of the log are not archived. Primary {{ $labels.instance }} deletes them at twice
-            this size, and then no restore can reach the time in between.
+            The log that is not archived has {{ $value | humanizePercentage }} of the size at which the primary of {{ $labels.job }}
+            deletes it. Then no restore can reach the time in between.
           runbook: mainstay runbook archive-behind
 
       - alert: MainstayNothingToRestore
         # Clusters without a repository have no archive metrics, so they cause no alert.
-        expr: mainstay_rpo_seconds{failure="all_nodes"} == Inf and on (job, instance) mainstay_archive_lag_seconds
+        expr: >-
+          last_over_time(max by (job) (
+          mainstay_rpo_seconds{failure="all_nodes"} and on (job, instance) mainstay_archive_lag_seconds)[10m:]) == Inf
         for: 10m
         labels: { severity: critical }
         annotations:
           summary: There is no usable backup
-          description: The repository of {{ $labels.instance }} has disappeared or has no base backup.
+          description: The repository of {{ $labels.job }} has disappeared or has no base backup.
           runbook: mainstay runbook nothing-to-restore
 
       - alert: MainstayArchiveDiverged
-        expr: mainstay_archive_diverged == 1
+        expr: last_over_time(max by (job) (mainstay_archive_diverged)[2m:]) == 1
         labels: { severity: critical }
         annotations:
           summary: The archive has writes that the primary lacks
-          description: The disk of {{ $labels.instance }} was rolled back, so it archives nothing.
+          description: The disk of the primary of {{ $labels.job }} was rolled back, so it archives nothing.
           runbook: mainstay runbook archive-diverged
 
       - alert: MainstayRepositoryDamaged
-        expr: mainstay_repository_damaged == 1
+        expr: last_over_time(max by (job, repository) (mainstay_repository_damaged)[1h:]) == 1
         labels: { severity: critical }
         annotations:
           summary: The newest write cannot be restored
-          description: The {{ $labels.repository }} repository of {{ $labels.instance }} lacks objects; `mainstay status` says which.
+          description: The {{ $labels.repository }} repository of {{ $labels.job }} lacks objects; `mainstay status` says which.
           runbook: mainstay runbook repository-damaged
 
       - alert: MainstayRepositoryLosesObjects
-        expr: time() - mainstay_repository_loss_timestamp_seconds < 3600 unless mainstay_repository_damaged == 1
+        expr: >-
+          time() - max by (job, repository) (max_over_time(mainstay_repository_loss_timestamp_seconds[1h])) < 3600
+          unless last_over_time(max by (job, repository) (mainstay_repository_damaged)[1h:]) == 1
         labels: { severity: warning }
         annotations:
           summary: A repository has lost objects
-          description: Primary {{ $labels.instance }} has repaired the {{ $labels.repository }} repository. Find the cause.
+          description: Cluster {{ $labels.job }} has repaired the {{ $labels.repository }} repository. Find the cause.
           runbook: mainstay runbook repository-damaged
 
       - alert: MainstayCopyBehind
         expr: >-
-          mainstay_rpo_seconds{failure="all_nodes_and_repository"} > 900
-          or on (job, instance) mainstay_copy_failing == 1
-          or on (job, instance) mainstay_copy_test_restore_ok == 0
+          last_over_time(max by (job) (mainstay_rpo_seconds{failure="all_nodes_and_repository"})[10m:]) > 900
+          or last_over_time(max by (job) (mainstay_copy_failing)[2m:]) == 1
+          or last_over_time(min by (job) (mainstay_copy_test_restore_ok)[1h:]) == 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: The copy of the repository is behind or unusable
-          description: "`mainstay status` says what a restore from the copy of {{ $labels.instance }} would lose."
+          description: "`mainstay status` says what a restore from the copy of {{ $labels.job }} would lose."
           runbook: mainstay runbook copy-behind
 
       - alert: MainstayBackupProblem
-        expr: mainstay_backup_problem == 1 or on (job, instance) mainstay_findings{kind="backup_problem"} > 0
+        # The first part is about the settings of a replica. A new primary needs a moment to find the other problems again.
+        expr: >-
+          mainstay_backup_problem == 1
+          or max_over_time(max by (job) (
+          mainstay_findings{kind="backup_problem"} unless on (job, instance) mainstay_backup_problem == 1)[10m:]) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: A failover or a restart would endanger the backups
-          description: A setting, a key or a mount of {{ $labels.instance }} is wrong; `mainstay status` says which.
+          description: A setting, a key or a mount of {{ or $labels.instance $labels.job }} is wrong; `mainstay status` says which.
           runbook: mainstay runbook backup-problem
 
       - alert: MainstayUpkeepFailing
-        expr: mainstay_findings{kind="upkeep_failing"} > 0
+        # A new primary has the finding only when the work has failed there, too.
+        expr: max by (job) (max_over_time(mainstay_findings{kind="upkeep_failing"}[30m])) > 0
         for: 2h
         labels: { severity: warning }
         annotations:
           summary: Background work for the backups keeps failing
-          description: A base backup, a prune or a merge keeps failing on {{ $labels.instance }}; `mainstay status` says why.
+          description: A base backup, a prune or a merge of {{ $labels.job }} keeps failing; `mainstay status` says why.
           runbook: mainstay runbook upkeep-failing
 
       - alert: MainstayBackupTooOld
         # Twice the time between two base backups. If you change `backup.schedule` (every 24h), change this limit, too.
-        expr: mainstay_backup_age_seconds > 2 * 86400
+        expr: last_over_time(max by (job) (mainstay_backup_age_seconds)[1h:]) > 2 * 86400
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -284,34 +320,40 @@ groups:
       - alert: MainstayRtoAtRisk
         # Only clusters with the objective `recovery.rto` have its metric. If the log is too long, the primary takes a base
         # backup by itself, which takes a moment.
-        expr: mainstay_predicted_rto_seconds / mainstay_rto_objective_seconds > 0.75
+        expr: >-
+          last_over_time(max by (job) (mainstay_predicted_rto_seconds)[1h:])
+          / last_over_time(max by (job) (mainstay_rto_objective_seconds)[2m:]) > 0.75
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: The objective recovery.rto is violated, or nearly
-          description: A restore of one node would take {{ $value | humanizePercentage }} of the time that recovery.rto allows.
+          description: >-
+            After the loss of all nodes, cluster {{ $labels.job }} would need {{ $value | humanizePercentage }} of the time that
+            recovery.rto allows to commit a write again.
           runbook: mainstay runbook restore-too-slow
 
       - alert: MainstayRtoViolated
-        expr: mainstay_predicted_rto_seconds > mainstay_rto_objective_seconds
+        expr: >-
+          last_over_time(max by (job) (mainstay_predicted_rto_seconds)[1h:])
+          > last_over_time(max by (job) (mainstay_rto_objective_seconds)[2m:])
         for: 30m
         labels: { severity: critical }
         annotations:
           summary: The objective recovery.rto is violated
-          description: A restore of one node would take {{ $value | humanizeDuration }}.
+          description: After the loss of all nodes, cluster {{ $labels.job }} would need {{ $value | humanizeDuration }} to commit a write again.
           runbook: mainstay runbook restore-too-slow
 
       - alert: MainstayTestRestoreFailed
-        expr: mainstay_test_restore_ok == 0
+        expr: last_over_time(min by (job) (mainstay_test_restore_ok)[1h:]) == 0
         labels: { severity: warning }
         annotations:
           summary: The last test restore failed
-          description: Primary {{ $labels.instance }} could not restore the newest backup; `mainstay status` says why.
+          description: Cluster {{ $labels.job }} could not restore the newest backup; `mainstay status` says why.
           runbook: mainstay runbook test-restore
 
       - alert: MainstayTestRestoreTooOld
         # Twice the time between two tests. If you change `archive.test_restore_interval_s` (one day), change this limit, too.
-        expr: time() - mainstay_test_restore_time_seconds > 2 * 86400
+        expr: time() - last_over_time(max by (job) (mainstay_test_restore_time_seconds)[1h:]) > 2 * 86400
         for: 1h
         labels: { severity: warning }
         annotations:
@@ -352,7 +394,7 @@ groups:
           runbook: mainstay runbook data-damaged
 
       - alert: MainstayClocksDiffer
-        expr: max by (job) (mainstay_clock_difference_seconds) > 1
+        expr: last_over_time(max by (job) (mainstay_clock_difference_seconds)[2m:]) > 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -361,7 +403,7 @@ groups:
           runbook: mainstay runbook clocks-differ
 
       - alert: MainstayTimeDiffers
-        expr: max by (job) (abs(mainstay_time_offset_seconds)) > 5
+        expr: last_over_time(max by (job) (abs(mainstay_time_offset_seconds))[2m:]) > 5
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -391,11 +433,12 @@ groups:
           runbook: mainstay runbook writes-slow
 
       - alert: MainstayRequestsFailing
-        # Only failures that the cluster is responsible for, not those of a wrong request or an unmet condition.
+        # Only failures that the cluster causes, not those of a wrong request or an unmet condition. NOT_PRIMARY is a redirect,
+        # after which the request counts on the primary.
         expr: >-
           sum by (job) (rate(mainstay_requests_total{
-          result=~"NOT_READY|OVERLOADED|INDETERMINATE|DISK_FULL|STOPPED|CORRUPTION|READ_FAILED"}[5m]))
-          / sum by (job) (rate(mainstay_requests_total[5m])) > 0.01
+          result=~"NOT_READY|OVERLOADED|INDETERMINATE|DISK_FULL|STOPPED|ARCHIVE|CORRUPTION|READ_FAILED|NOT_FETCHED|NO_COPY"}[5m]))
+          / sum by (job) (rate(mainstay_requests_total{result!="NOT_PRIMARY"}[5m])) > 0.01
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -188,7 +188,7 @@ fn add_archive(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &PrimaryFacts, a
     m.gauge("rto_objective_seconds", "The objective recovery.rto", archive.rto_ms.map(seconds));
     m.gauge(
         "predicted_rto_seconds",
-        "Predicted time to restore one node from the repository, by the measured speed for a part of the data",
+        "Predicted time until this cluster, with all its nodes, commits a write after the loss of all nodes",
         archive.predicted_restore_ms.map(seconds),
     );
 }

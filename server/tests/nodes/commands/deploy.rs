@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use mainstay_cli::Cli;
+use mainstay_node::codes::{Cause, Code};
 use mainstay_node::config::KEYS;
 use mainstay_proto::v1::WriteRequest;
 use mainstay_proto::v1::kv_client::KvClient;
@@ -110,7 +111,7 @@ fn alerts_dashboards_and_runbooks_name_only_metrics_that_exist() {
         assert!(board["panels"].as_array().unwrap().len() > 5, "{name}");
         (name, text)
     }));
-    texts.extend(["alerts.yml", "alerts.test.yml"].map(|name| (name.to_owned(), read(name))));
+    texts.extend(["alerts.yml", "alerts.test.yml", "alerts.timing.test.yml"].map(|name| (name.to_owned(), read(name))));
     let mut used = 0;
     for (name, text) in &texts {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
@@ -121,10 +122,9 @@ fn alerts_dashboards_and_runbooks_name_only_metrics_that_exist() {
     }
     assert!(used > 100, "found only {used} metrics");
     assert!(!exists("mainstay_no_such_metric"));
-    let errors = read("../docs/reference/errors.md");
     let codes = texts.iter().flat_map(|(_, text)| text.split("result=~\"").skip(1));
     for code in codes.flat_map(|rest| rest.split('"').next().unwrap().split('|')) {
-        assert!(errors.contains(&format!("`{code}`")), "there is no error code {code}");
+        assert!(Code::parse(code).is_some(), "there is no error code {code}");
     }
 
     // The binary contains the same files.
@@ -135,6 +135,18 @@ fn alerts_dashboards_and_runbooks_name_only_metrics_that_exist() {
     for name in &boards {
         let written = std::fs::read_to_string(dir.join(name)).unwrap();
         assert_eq!(written, read(&format!("dashboards/{}", name.to_str().unwrap())));
+    }
+}
+
+#[test]
+fn the_alert_for_failing_requests_and_its_runbook_have_the_codes_that_the_cluster_causes() {
+    let of_cluster = Code::ALL.iter().filter(|code| code.meaning().cause == Cause::Cluster);
+    let codes: Vec<_> = of_cluster.map(|code| code.as_str()).collect();
+    let selector = format!("result=~\"{}\"", codes.join("|"));
+    assert!(read("alerts.yml").contains(&selector), "MainstayRequestsFailing must have {selector}");
+    let runbook = read("../docs/runbooks/requests-failing.md");
+    for code in codes {
+        assert!(runbook.contains(&format!("`{code}`")), "the runbook does not explain {code}");
     }
 }
 
