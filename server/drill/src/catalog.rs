@@ -118,6 +118,20 @@ impl Scenario {
         matches!(self, Scenario::Partition | Scenario::Modes | Scenario::TwoSites)
     }
 
+    /// Whether the fault makes the primary fail, so that another node must take over without a handover.
+    pub(super) const fn tests_failover(self) -> bool {
+        matches!(
+            self,
+            Scenario::PrimaryCrash
+                | Scenario::PrimaryPause
+                | Scenario::Partition
+                | Scenario::Modes
+                | Scenario::TwoSites
+                | Scenario::ZoneLoss
+                | Scenario::SlowDisk
+        )
+    }
+
     /// Whether all nodes and their disks are lost.
     pub(super) const fn loses_region(self) -> bool {
         matches!(

@@ -83,7 +83,10 @@ impl Objectives {
 pub(super) struct RunMeasurements {
     pub(super) acked_before_fault: u64,
     pub(super) counts: Counts,
+    /// `None` if the drill has held back no data.
     pub(super) writes_at_risk: Option<u64>,
+    /// Whether the run tests a failover in mode `async`, which loses what the primary has not sent.
+    pub(super) is_async_failover: bool,
     pub(super) rpo: MeasuredLoss,
     /// The loss that a fault at the very end of an upload would cause.
     pub(super) worst_lag_s: Option<f64>,
@@ -151,6 +154,11 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &RunMeasurements) -> (Ver
     if facts.acked_before_fault == 0 {
         partial.push("nothing was acknowledged before the fault, so nothing could be lost".to_owned());
     }
+    if facts.is_async_failover && facts.writes_at_risk.is_none() {
+        let why = "the drill held back no data, so it does not show what a failover loses in mode async; \
+                   `mainstay drill run modes` does";
+        partial.push(why.to_owned());
+    }
     partial.extend(objectives.rpo_doubts(rpo, facts.writes_at_risk, facts.worst_lag_s));
     if partial.is_empty() { (Verdict::Pass, partial) } else { (Verdict::Partial, partial) }
 }
@@ -215,6 +223,14 @@ mod tests {
             .0
         };
         assert_eq!([0, 1].map(losing), [Verdict::Pass, Verdict::Fail]);
+    }
+
+    #[test]
+    fn a_failover_in_mode_async_passes_only_with_writes_at_risk() {
+        for allowed in [AllowedLoss::Nothing, AllowedLoss::Tail] {
+            let with = |at_risk| verdict(allowed, |f| (f.is_async_failover, f.writes_at_risk) = (true, at_risk));
+            assert_eq!([None, Some(0), Some(1)].map(with), [Verdict::Partial, Verdict::Partial, Verdict::Pass]);
+        }
     }
 
     #[test]

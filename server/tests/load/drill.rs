@@ -109,10 +109,13 @@ fn a_primary_crash_loses_nothing_in_quorum_and_sync() {
 }
 
 #[test]
-fn an_async_primary_that_crashes_is_restarted_and_loses_nothing() {
+fn an_async_primary_that_is_only_restarted_loses_nothing_and_proves_nothing() {
     let (code, report) = drill(&["primary-crash", "--mode", "async"]);
-    has_passed(code, &report);
-    let step = &report["runs"][0]["steps"][0];
+    let run = &report["runs"][0];
+    assert_eq!((code, run["verdict"].as_str()), (3, Some("partial")), "{run:#}");
+    assert!(run["reasons"].to_string().contains("held back no data"), "{run:#}");
+    assert!(run["acked"].as_u64() > Some(50) && run["rpo"]["writes"] == 0, "{run:#}");
+    let step = &run["steps"][0];
     assert!(step["name"] == "wait for the operator" && step["seconds"].as_f64() >= Some(2.0), "{report:#}");
 }
 

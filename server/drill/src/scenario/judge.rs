@@ -88,6 +88,7 @@ impl ScenarioRun<'_> {
             counts: compared.counts.clone(),
             // A write can arrive between the count and the kill. If it is lost, it was at risk, too.
             writes_at_risk: self.writes_at_risk.map(|writes| writes.max(rpo.writes)),
+            is_async_failover: self.is_async() && self.scenario.tests_failover(),
             rpo,
             worst_lag_s: self.worst_lag_s,
             stale_reads: compared.stale_reads,
