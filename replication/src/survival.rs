@@ -97,8 +97,10 @@ pub struct SurvivalFacts {
     pub(crate) is_new: bool,
     /// The members that answer and, if they hold data, keep up.
     pub(crate) caught_up: Vec<DiskId>,
-    /// The members that have acknowledged every committed record.
+    /// The members that have acknowledged every committed record, and can get the tables that they lack.
     pub(crate) complete: Vec<DiskId>,
+    /// The members that still have tables in a repository, after a restore.
+    pub(crate) with_remote_tables: Vec<DiskId>,
     /// The members that hold the configuration, including its confirmation.
     pub(crate) informed: Vec<DiskId>,
     /// The members whose disks are too slow for an election (R41).
@@ -126,6 +128,7 @@ impl SurvivalFacts {
             is_new: false,
             caught_up: all.clone(),
             complete: all.clone(),
+            with_remote_tables: Vec::new(),
             informed: all,
             slow: Vec::new(),
             unproven_connections: Vec::new(),
@@ -145,6 +148,11 @@ impl SurvivalFacts {
     pub fn set_down(&mut self, node: NodeId) {
         let disk = self.rule().by_node(node).map(|m| m.disk);
         self.caught_up.retain(|other| Some(*other) != disk);
+    }
+
+    /// Notes that the repository fails. A member that still has tables there is no copy of the data then.
+    pub fn set_repository_down(&mut self) {
+        self.complete.retain(|disk| !self.with_remote_tables.contains(disk));
     }
 
     /// Returns the impact if the members that `is_lost` selects were destroyed now, with their disks.
@@ -337,6 +345,18 @@ mod tests {
             ("abc", Mode::Async, 1, [(AtRisk, Stop), (Safe, Continue)]),
         ] {
             assert_eq!(costs(&cluster(layout, mode, min_in_sync)), expected, "{layout} {mode} {min_in_sync}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_needs_the_repository_is_no_copy_while_that_is_down() {
+        for (fetching, expected) in [(0..0, [Safe; 3]), (1..3, [AtRisk, Safe, Safe]), (0..3, [AtRisk; 3])] {
+            let mut facts = cluster("abc", Mode::Quorum, 1);
+            facts.with_remote_tables = facts.complete[fetching].to_vec();
+            assert!(facts.nodes().all(|(_, impact)| impact.durability == Safe));
+            facts.set_repository_down();
+            assert_eq!(facts.nodes().map(|(_, impact)| impact.durability).collect::<Vec<_>>(), expected);
+            assert_eq!(facts.tolerated_failures(), usize::from(expected == [Safe; 3]));
         }
     }
 

@@ -92,6 +92,7 @@ fn intervals(known: &ObjectiveHistory, (from_us, to_us): (u64, u64), uploads: &[
     let mut speeds = Vec::from_iter(known.known_at(from_us, |summary| summary.speed));
     speeds.extend(later.filter_map(|summary| summary.speed));
     speeds.dedup();
+    let layout = known.basis_near(from_us).unwrap_or_default().layout;
     let behind_us = store_behind_us(known, from_us);
     let both = |upload: &UploadRun| {
         let (start_us, written_us) = (upload.prev_us?, latest_us(upload.written_us, behind_us));
@@ -100,7 +101,7 @@ fn intervals(known: &ObjectiveHistory, (from_us, to_us): (u64, u64), uploads: &[
             let state = if is_good { State::Measured } else { State::Unknown };
             Interval { worst_ms: ms, is_upper_bound: true, ..Interval::new(start_us, end_us, state, objective_ms) }
         };
-        let predicted = speeds.iter().find_map(|speed| speed.predict_ms(upload.size));
+        let predicted = speeds.iter().find_map(|speed| Some(layout.predict(speed, upload.size)?.ms()));
         let (age_ms, end_us) =
             (written_us.saturating_sub(upload.first_us).div_ceil(1000), written_us.max(upload.last_us));
         Some([interval(end_us, Some(age_ms), summary.rpo_ms), interval(end_us, predicted, summary.rto_ms)])
@@ -267,8 +268,7 @@ impl Search<'_> {
             Result::Ok(start.zip(end).map(|(start, end)| (first.from, last.to, start.min_ts.0, end.max_ts.0)))
         });
         let headers: Vec<_> = stream::iter(reads.collect::<Vec<_>>()).buffered(PARALLEL_READS).try_collect().await?;
-        let (mut end, mut size) =
-            ((base.lsn, base.ts.0), RestoreSize { base_bytes: base.bytes, ..RestoreSize::default() });
+        let (mut end, mut size) = ((base.lsn, base.ts.0), RestoreSize::of_base(base));
         let uploads = groups.iter().zip(headers).map_while(|(group, header)| {
             let (from, to, first_us, last_us) = header?;
             let prev = std::mem::replace(&mut end, (to, last_us));
@@ -345,10 +345,10 @@ mod tests {
             written_us: 30 * SECOND_US,
             size: RestoreSize { log_bytes: 1 << 20, objects: 1, ..RestoreSize::default() },
         }];
-        // The gap lasts from 20 s to 30 s.
+        // The gap lasts from 20 s to 30 s. The node needs 300 ms to start.
         for (summaries, predicted_ms) in [
-            ([summary(10, 1000), summary(29, 1 << 19)], vec![Some(2000)]),
-            ([summary(10, 1 << 19), summary(21, 1000)], vec![Some(2000)]),
+            ([summary(10, 1000), summary(29, 1 << 19)], vec![Some(2300)]),
+            ([summary(10, 1 << 19), summary(21, 1000)], vec![Some(2300)]),
             ([summary(10, 1000), summary(60, 1 << 19)], vec![]),
             ([summary(10, 1 << 19), NodeSummary { is_unrestorable: true, ..summary(21, 1 << 19) }], vec![]),
         ] {

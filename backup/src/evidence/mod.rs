@@ -2,6 +2,7 @@
 
 pub mod log_proof;
 pub mod objectives;
+pub mod prediction;
 pub mod recorder;
 pub mod recovery;
 pub mod speed;

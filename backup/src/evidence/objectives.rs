@@ -4,6 +4,7 @@
 //! overlap, the worse one counts, and time that none covers is unknown \[I16\].
 
 pub mod intervals;
+pub mod notes;
 pub mod spans;
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -79,7 +80,7 @@ pub struct NodeSummary {
 pub struct ObjectiveHistory {
     /// The samples of release 0.5.0.
     pub spans: Vec<SpanTotals>,
-    /// The events.
+    /// The events, and the [`notes`].
     pub entries: Vec<ReportEvent>,
     /// What is proved about the exposure.
     #[serde(skip_serializing_if = "Vec::is_empty")]

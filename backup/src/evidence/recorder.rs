@@ -8,6 +8,7 @@ use std::time::Duration;
 use mainstay_engine::CommitTs;
 
 use super::objectives::intervals::{Interval, State};
+use super::objectives::notes::{Note, PredictionBasis};
 use super::objectives::{NodeSummary, ObjectiveHistory, ReportEvent};
 use super::speed::RestoreSpeed;
 use crate::timers::scaled;
@@ -80,6 +81,7 @@ struct ExposureProof {
 pub struct Recorder {
     began_us: u64,
     summary: NodeSummary,
+    basis: Option<PredictionBasis>,
     /// Since when the RPO of the summary is known to apply.
     rpo_set_us: u64,
     waiting: ObjectiveHistory,
@@ -92,6 +94,8 @@ pub struct Recorder {
     exposed_from_us: u64,
     /// No time before this one counts as good. `u64::MAX` until the first base backup.
     good_from_us: u64,
+    /// The records are due as soon as they reach this time, from which the log can replace them.
+    provable_from_us: Option<u64>,
     /// Since when a base backup has been awaited.
     awaited_us: Option<u64>,
     failing_us: Option<u64>,
@@ -125,6 +129,18 @@ impl Recorder {
     /// Notes a new measurement. With it, a report can predict the time of a restore after the last record.
     pub const fn set_speed(&mut self, speed: RestoreSpeed) {
         (self.summary.speed, self.has_news) = (Some(speed), true);
+    }
+
+    /// Notes what the predictions rest on. A report needs the first passed test, and each change of the cluster, even after a crash.
+    pub fn set_basis(&mut self, basis: PredictionBasis) {
+        let essence = |basis: PredictionBasis| (basis.layout, basis.tested_us.is_some());
+        self.has_news |= self.basis.replace(basis).map(essence) != Some(essence(basis));
+    }
+
+    /// Notes that the timeline has its first own base backup. The log proves only the time after it, so the time before it must not
+    /// wait for the hourly upload.
+    pub const fn set_first_base(&mut self, created_us: u64) {
+        self.provable_from_us = Some(created_us);
     }
 
     /// Adds events, samples of an older release, or what the archived log has proved.
@@ -176,6 +192,7 @@ impl Recorder {
         self.good(proof, to_us, first_write.map(|ts| ts.0)).into_iter().for_each(|good| self.push(0, good));
         let is_missed = first_write.is_some_and(|ts| self.miss(ts.0, to_us));
         self.set_missed(0, is_missed);
+        self.has_news |= self.provable_from_us.take_if(|us| *us <= to_us).is_some();
         proof.until_us = to_us;
         (self.proof, self.summary.archived_us) = (Some(proof), Some(last.0));
     }
@@ -350,6 +367,7 @@ impl Recorder {
             *all = all.iter().filter_map(counted).collect();
         }
         history.summaries.extend(self.proof.map(|_| NodeSummary { time_us: now_us, ..self.summary }));
+        history.entries.extend(self.proof.and(self.basis).map(|basis| basis.to_event(now_us)));
         history
     }
 }

@@ -1,9 +1,12 @@
 //! Predicts the time of a restore from what it has to fetch, and from the speed of a sample.
+//!
+//! This is the only formula for it. A dry run and a primary differ only in the sample that they take.
 
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::base::BaseInfo;
 use crate::catalog::log_listing::SECTIONS_MAX;
 use crate::repository::in_flight::REQUESTS_MAX;
 use crate::repository::listing::LIST_PAGE;
@@ -17,13 +20,17 @@ const BYTES_NEGLIGIBLE: u64 = 64 << 10;
 /// Most of the time of a small sample is overhead, so it says nothing about more than this many times as much.
 const SCALE_MAX: u64 = 10;
 /// Number of requests that a restore sends one after the other, whatever its size.
-pub(crate) const ROUND_TRIPS: u32 = 16;
+const ROUND_TRIPS: u32 = 16;
+/// A table needs two requests, and half as many tables are in progress as log objects.
+const REQUESTS_PER_TABLE: u64 = 4;
 
 /// What a restore has to fetch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoreSize {
     /// Size of the base backup in bytes.
     pub base_bytes: u64,
+    /// Number of tables in the base backup.
+    pub tables: u64,
     /// Stored size of the log after the base backup, in bytes.
     pub log_bytes: u64,
     /// Number of log objects after the base backup.
@@ -31,6 +38,12 @@ pub struct RestoreSize {
 }
 
 impl RestoreSize {
+    /// Returns the size of a base backup without any log.
+    #[must_use]
+    pub const fn of_base(base: &BaseInfo) -> Self {
+        Self { base_bytes: base.bytes, tables: base.tables, log_bytes: 0, objects: 0 }
+    }
+
     /// Returns the size with more log.
     #[must_use]
     pub const fn with_log(self, bytes: u64, objects: u64) -> Self {
@@ -55,31 +68,57 @@ pub struct RestoreSpeed {
     pub latency: Duration,
 }
 
-impl RestoreSpeed {
-    /// Predicts the time to download the base backup, and to replay the log after it. Returns `None` if either is far beyond its sample.
+/// The predicted time of a restore on one machine, in the order of its steps.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RestoreTime {
+    /// The requests that any restore needs, whatever its size.
+    pub planning: Duration,
+    /// The download of the base backup.
+    pub download: Duration,
+    /// The download and the replay of the log.
+    pub replay: Duration,
+}
+
+impl RestoreTime {
+    /// The time of all steps.
     #[must_use]
-    pub fn predict(&self, size: RestoreSize) -> Option<(Duration, Duration)> {
+    pub const fn total(self) -> Duration {
+        self.planning.saturating_add(self.download).saturating_add(self.replay)
+    }
+}
+
+impl RestoreSpeed {
+    /// Returns the time of a restore at this speed, however small the sample was.
+    #[must_use]
+    pub fn extrapolate(&self, size: RestoreSize) -> RestoreTime {
         // A sample waits for its first responses as long as a whole restore does, so that time does not scale.
-        let download = scale(self.tables.saturating_sub(self.latency), self.table_bytes, size.base_bytes, false)?;
+        let of_bytes = |time: Duration, done: u64, all: u64| match all {
+            ..=BYTES_NEGLIGIBLE => Duration::ZERO,
+            _ => times(time.saturating_sub(self.latency), all as f64 / done.max(1) as f64),
+        };
+        let of_requests = |requests: u64, at_once: u64| times(self.latency, requests as f64 / at_once as f64);
+        // Large objects take as long as their bytes, and small ones as long as their requests.
+        let download = of_bytes(self.tables, self.table_bytes, size.base_bytes)
+            .max(of_requests(size.tables.saturating_mul(REQUESTS_PER_TABLE), REQUESTS_MAX as u64));
+        let replay =
+            of_bytes(self.log, self.log_bytes, size.log_bytes).max(of_requests(size.objects, REQUESTS_MAX as u64));
+        let listing = of_requests(size.objects, LIST_PAGE as u64 * SECTIONS_MAX);
+        RestoreTime {
+            planning: self.latency.saturating_mul(ROUND_TRIPS),
+            download,
+            replay: replay.saturating_add(listing),
+        }
+    }
+
+    /// Predicts the time of a restore. Returns `None` if the base backup or the log is far beyond its sample.
+    #[must_use]
+    pub fn predict(&self, size: RestoreSize) -> Option<RestoreTime> {
+        let covers = |done: u64, all: u64| all <= BYTES_NEGLIGIBLE || done >= SAMPLE_BYTES || all / SCALE_MAX <= done;
         // A quiet cluster has small objects. Their number makes a sample large enough, as long as the objects stay small.
         let is_typical = self.objects >= SAMPLE_OBJECTS as u64
             && size.log_bytes / size.objects.max(1) <= (self.log_bytes / self.objects).saturating_mul(3);
-        let replay = scale(self.log.saturating_sub(self.latency), self.log_bytes, size.log_bytes, is_typical)?;
-        let waiting = |at_once: u64| {
-            Duration::try_from_secs_f64(self.latency.as_secs_f64() * size.objects as f64 / at_once as f64).ok()
-        };
-        let (requests, listing) = (waiting(REQUESTS_MAX as u64)?, waiting(LIST_PAGE as u64 * SECTIONS_MAX)?);
-        Some((
-            download.saturating_add(self.latency.saturating_mul(ROUND_TRIPS)),
-            replay.max(requests).saturating_add(listing),
-        ))
-    }
-
-    /// Predicts the total time of a restore in milliseconds, never zero. Returns `None` if `predict` does.
-    #[must_use]
-    pub fn predict_ms(&self, size: RestoreSize) -> Option<u64> {
-        let (download, replay) = self.predict(size)?;
-        Some(u64::try_from(download.saturating_add(replay).as_millis()).unwrap_or(u64::MAX).max(1))
+        let covers_log = is_typical || covers(self.log_bytes, size.log_bytes);
+        (covers(self.table_bytes, size.base_bytes) && covers_log).then(|| self.extrapolate(size))
     }
 
     /// Whether a new sample is needed before there is no prediction any more.
@@ -89,13 +128,9 @@ impl RestoreSpeed {
     }
 }
 
-/// Returns the time for `all` bytes, if `done` took `time`.
-fn scale(time: Duration, done: u64, all: u64, is_typical: bool) -> Option<Duration> {
-    if all <= BYTES_NEGLIGIBLE {
-        return Some(Duration::ZERO);
-    }
-    let is_enough = is_typical || done >= SAMPLE_BYTES || all / SCALE_MAX <= done;
-    Duration::try_from_secs_f64(time.as_secs_f64() * is_enough.then(|| all as f64 / done as f64)?).ok()
+/// Multiplies a time, and saturates.
+pub(super) fn times(time: Duration, factor: f64) -> Duration {
+    Duration::try_from_secs_f64(time.as_secs_f64() * factor).unwrap_or(Duration::MAX)
 }
 
 #[cfg(test)]
@@ -105,7 +140,11 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn size(base_bytes: u64, log_bytes: u64, objects: u64) -> RestoreSize {
-        RestoreSize { base_bytes, log_bytes, objects }
+        RestoreSize { base_bytes, tables: 0, log_bytes, objects }
+    }
+
+    fn seconds(speed: RestoreSpeed, size: RestoreSize) -> Option<(u64, u64)> {
+        speed.predict(size).map(|time| (time.download.as_secs(), time.replay.as_secs()))
     }
 
     #[test]
@@ -119,20 +158,19 @@ mod tests {
             objects: 1,
             ..RestoreSpeed::default()
         };
-        assert_eq!(speed.predict(size(64 << 30, 1000, 1)), Some((s(2048), s(0))));
-        assert_eq!(speed.predict(size(0, 10 * MIB, 3)), Some((s(0), s(10))));
+        assert_eq!(seconds(speed, size(64 << 30, 1000, 1)), Some((2048, 0)));
+        assert_eq!(seconds(speed, size(0, 10 * MIB, 3)), Some((0, 10)));
         assert_eq!(speed.predict(size(0, 12 * MIB, 3)), None);
         assert_eq!([4, 6].map(|n| speed.is_outgrown(size(0, n * MIB, 3))), [false, true]);
-        assert_eq!(RestoreSpeed { log_bytes: 64 * MIB, ..speed }.predict_ms(size(0, 64 << 30, 3)), Some(1_024_000));
+        assert_eq!(seconds(RestoreSpeed { log_bytes: 64 * MIB, ..speed }, size(0, 64 << 30, 3)), Some((0, 1024)));
         assert_eq!(RestoreSpeed { table_bytes: 8 * MIB, ..speed }.predict(size(1 << 30, 0, 0)), None);
-        assert_eq!(RestoreSpeed::default().predict_ms(size(64 << 10, 64 << 10, 100)), Some(1));
+        assert_eq!(seconds(RestoreSpeed::default(), size(64 << 10, 64 << 10, 100)), Some((0, 0)));
         assert_eq!(RestoreSpeed::default().predict(size(0, MIB, 1)), None);
     }
 
     #[test]
-    fn the_latency_counts_for_each_log_object_and_once_for_the_start() {
+    fn the_latency_counts_for_each_object_and_once_for_the_start() {
         let ms = Duration::from_millis;
-        let seconds = |speed: RestoreSpeed, size| speed.predict(size).map(|(_, replay)| replay.as_secs());
         // The cluster writes one record a second.
         let quiet = RestoreSpeed {
             log_bytes: 300_000,
@@ -141,11 +179,12 @@ mod tests {
             latency: ms(30),
             ..RestoreSpeed::default()
         };
-        assert_eq!(quiet.predict(RestoreSize::default()), Some((ms(480), ms(0))));
-        assert_eq!(seconds(quiet, size(0, 300 * 86_400, 86_400)), Some(21));
+        assert_eq!(quiet.predict(RestoreSize::default()).map(RestoreTime::total), Some(ms(480)));
+        assert_eq!(seconds(quiet, RestoreSize { tables: 21_600, ..RestoreSize::default() }), Some((20, 0)));
+        assert_eq!(seconds(quiet, size(0, 300 * 86_400, 86_400)), Some((0, 21)));
         assert_eq!(seconds(quiet, size(0, 12 * MIB, 1010)), None, "an import");
         // All objects of a small sample arrive together, but those of a day do not.
         let short = RestoreSpeed { log_bytes: 3 * MIB, objects: 100, log: ms(31), ..quiet };
-        assert_eq!(seconds(short, size(0, 30 * MIB, 86_400)), Some(20));
+        assert_eq!(seconds(short, size(0, 30 * MIB, 86_400)), Some((0, 20)));
     }
 }

@@ -98,11 +98,6 @@ impl TransferLimiter {
         }))
     }
 
-    /// Returns the number of small transfers that can run at once.
-    pub(crate) fn width(&self) -> usize {
-        if self.0.bytes_max == 0 { REQUESTS_MIN } else { REQUESTS_MAX }
-    }
-
     /// Whether the limit on bytes in flight has grown to at least three quarters of its maximum.
     pub(crate) fn is_wide(&self) -> bool {
         self.0.state.lock().window >= self.0.bytes_max / 4 * 3

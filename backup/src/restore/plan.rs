@@ -202,8 +202,13 @@ impl RestorePlan {
     /// Returns the number of bytes to download.
     #[must_use]
     pub fn fetch_bytes(&self) -> u64 {
-        let base = self.bytes_of(|_| true).saturating_add(self.base.manifest.bytes);
-        self.slices.iter().map(|p| p.bytes).fold(base, u64::saturating_add)
+        self.bytes_of(|_| true).saturating_add(self.base.manifest.bytes).saturating_add(self.log_bytes())
+    }
+
+    /// Returns the stored size of the log to replay.
+    #[must_use]
+    pub fn log_bytes(&self) -> u64 {
+        self.slices.iter().map(|p| p.bytes).fold(0, u64::saturating_add)
     }
 
     pub(crate) fn bytes_of(&self, is_chosen: impl Fn(&TableRef) -> bool) -> u64 {

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::restore::Builder;
-use mainstay_engine::store::Identity;
 use mainstay_engine::{Env, Options, Position, TimelineId};
 use mainstay_tasks::blocking;
 
@@ -18,7 +17,7 @@ use crate::catalog::LogSlice;
 use crate::catalog::base::table_path;
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::error::{Error, Result};
-use crate::evidence::speed::{ROUND_TRIPS, RestoreSpeed, SAMPLE_BYTES, SAMPLE_OBJECTS};
+use crate::evidence::speed::{RestoreSpeed, RestoreTime, SAMPLE_BYTES, SAMPLE_OBJECTS};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::TableRef;
@@ -27,11 +26,11 @@ use crate::repository::probe::latency;
 use crate::repository::table_copy::{SyncPolicy, download_table};
 use crate::restore::plan::{DownloadEstimate, RestorePlan, Target, plan};
 
-/// The start of the name of a directory for [`predict`]. A restore removes one that a killed process has left in its way.
+/// The start of the name of a directory for [`try_out`]. A restore removes one that a killed process has left in its way.
 pub const TRIAL_PREFIX: &str = "mainstay-dry-run-";
-/// Maximum size of the tables, and of the log, that [`predict`] restores. Caches make a disk seem too fast for much less.
+/// Maximum size of the tables, and of the log, that [`try_out`] restores. Caches make a disk seem too fast for much less.
 const TRIAL_BYTES_MAX: u64 = 512 << 20;
-/// On a slow network, a prediction restores only what arrives in about this many seconds.
+/// On a slow network, a dry run restores only what arrives in about this many seconds.
 const TRIAL_SECONDS: f64 = 3.0;
 /// Each sample uses at most this fraction of the free disk space.
 const TRIAL_SPACE_PART: u64 = 16;
@@ -65,51 +64,24 @@ fn sample_tables(env: &Env, plan: &RestorePlan, enough: u64) -> Vec<TableRef> {
     sample(tables.into_iter(), enough, |t| t.bytes)
 }
 
-/// Predicts the seconds of the download and those of the whole restore, by restoring a part of a plan into the directory `dir`.
-/// `reading` says how long the repository needs. This adds the hashes, the writes to the disk, and the replay.
+/// Predicts the time of a plan by restoring a part of it into the directory `dir`. `reading` says how fast the repository is. This adds
+/// the hashes, the writes to the disk, and the replay.
 ///
 /// # Errors
 /// Those of a restore.
-pub fn predict<'a>(
+pub fn try_out<'a>(
     repository: &'a Repository,
     plan: &'a RestorePlan,
     reading: DownloadEstimate,
     dir: &'a Path,
-) -> BoxFuture<'a, Result<(f64, f64)>> {
+) -> BoxFuture<'a, Result<RestoreTime>> {
     Box::pin(async move {
         let (access, env) = (repository.access().await?, repository.env());
         let free = env.fs.free_bytes(dir).unwrap_or(u64::MAX) / TRIAL_SPACE_PART;
         let enough = ((reading.download_rate * TRIAL_SECONDS) as u64).min(TRIAL_BYTES_MAX).min(free).max(1);
-        // The wait for the first responses does not grow with the size.
-        let scale = |time: Duration, done: u64, all: u64| {
-            time.saturating_sub(reading.latency).as_secs_f64() * all as f64 / done.max(1) as f64
-        };
-        let start = (reading.latency * ROUND_TRIPS).as_secs_f64();
-
-        let chosen = sample_tables(env, plan, enough);
-        let time = download(&access, env, &chosen, dir).await?;
-        let tables = start + scale(time, chosen.iter().map(|t| t.bytes).sum(), plan.bytes_of(|_| true));
-
-        let size = |slices: &[LogSlice]| slices.iter().map(|p| p.bytes).sum();
-        let slices = sample(densest(&plan.slices).iter().copied(), enough, |p| p.bytes);
-        let (done, started) = (size(&slices), env.clock.monotonic());
-        let store = replay(&access, env, slices, &dir.join("log"), &Options::default()).await?;
-        let log = scale(env.clock.monotonic().saturating_sub(started), done, size(&plan.slices));
-        let end = finish(env, store, dir, Identity { cluster: plan.cluster, timeline: plan.timeline }).await?;
-        Ok((tables.max(reading.seconds), (tables + log).max(reading.seconds) + end.as_secs_f64()))
+        let speed = restore_sample(&access, env, plan, enough, dir, &Options::default()).await?;
+        Ok(speed.extrapolate(reading.size))
     })
-}
-
-/// Returns the time for the last flush and the new log, which is the same for any size.
-async fn finish(env: &Env, store: Option<Builder>, dir: &Path, identity: Identity) -> Result<Duration> {
-    let (env, dir) = (env.clone(), dir.join("empty"));
-    blocking(move || {
-        let started = env.clock.monotonic();
-        let store = store.map_or_else(|| Builder::create(env.clone(), &dir, &Options::default(), None), Ok)?;
-        store.finish_seed(identity)?;
-        Ok(env.clock.monotonic().saturating_sub(started))
-    })
-    .await
 }
 
 /// Restores a small part of the newest backup of `timeline` into the new directory `dir`. The caller removes it.
@@ -124,24 +96,34 @@ pub fn measure<'a>(
 ) -> BoxFuture<'a, Result<RestoreSpeed>> {
     Box::pin(async move {
         let plan = plan(repository, Target::Latest, Some(timeline)).await?;
-        let access = repository.access().await?;
-        let env = repository.env().clone();
-        let latency = latency(&access, &env).await?;
-        let chosen = sample_tables(&env, &plan, SAMPLE_BYTES);
-        let table_bytes = chosen.iter().map(|t| t.bytes).sum();
-        // The first downloads use few connections. A long restore spends little time so.
-        if table_bytes >= SAMPLE_BYTES && !access.transfers().downloads.is_wide() {
-            download(&access, &env, &chosen, dir).await?;
-        }
-        let tables = download(&access, &env, &chosen, dir).await?;
-
-        let slices = sample(densest(&plan.slices).iter().copied(), SAMPLE_BYTES, |p| p.bytes);
-        let (objects, log_bytes) = (slices.len() as u64, slices.iter().map(|p| p.bytes).sum());
-        let started = env.clock.monotonic();
-        replay(&access, &env, slices, &dir.join("log"), engine).await?;
-        let log = env.clock.monotonic().saturating_sub(started);
-        Ok(RestoreSpeed { table_bytes, tables, log_bytes, log, objects, latency })
+        restore_sample(&repository.access().await?, repository.env(), &plan, SAMPLE_BYTES, dir, engine).await
     })
+}
+
+/// Restores about `enough` bytes of the tables of a plan, and as much of its log, and times both.
+async fn restore_sample(
+    access: &Access,
+    env: &Env,
+    plan: &RestorePlan,
+    enough: u64,
+    dir: &Path,
+    engine: &Options,
+) -> Result<RestoreSpeed> {
+    let latency = latency(access, env).await?;
+    let chosen = sample_tables(env, plan, enough);
+    let table_bytes = chosen.iter().map(|t| t.bytes).sum();
+    // The first downloads use few connections. A long restore spends little time so.
+    if table_bytes >= SAMPLE_BYTES && !access.transfers().downloads.is_wide() {
+        download(access, env, &sample_tables(env, plan, SAMPLE_BYTES), dir).await?;
+    }
+    let tables = download(access, env, &chosen, dir).await?;
+
+    let slices = sample(densest(&plan.slices).iter().copied(), enough, |p| p.bytes);
+    let (objects, log_bytes) = (slices.len() as u64, slices.iter().map(|p| p.bytes).sum());
+    let started = env.clock.monotonic();
+    replay(access, env, slices, &dir.join("log"), engine).await?;
+    let log = env.clock.monotonic().saturating_sub(started);
+    Ok(RestoreSpeed { table_bytes, tables, log_bytes, log, objects, latency })
 }
 
 /// Downloads tables into `dir` and removes them again. Returns the time of the download.
@@ -169,15 +151,9 @@ async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -
 }
 
 /// Downloads log objects and replays them into a new engine in `dir`.
-async fn replay(
-    access: &Access,
-    env: &Env,
-    slices: Vec<LogSlice>,
-    dir: &Path,
-    engine: &Options,
-) -> Result<Option<Builder>> {
+async fn replay(access: &Access, env: &Env, slices: Vec<LogSlice>, dir: &Path, engine: &Options) -> Result<()> {
     let mut objects = fetch_ahead(access.clone(), slices);
-    let mut replayed = None;
+    let mut replayed: Option<Builder> = None;
     while let Some((_, object)) = objects.try_next().await? {
         let before = replayed.take();
         let env = env.clone();
@@ -203,5 +179,5 @@ async fn replay(
         };
         replayed = Some(blocking(replay).await?);
     }
-    Ok(replayed)
+    Ok(())
 }

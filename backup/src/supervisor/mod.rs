@@ -63,7 +63,7 @@ pub trait SupervisorHost: Sync {
     /// Gets the result of each prune.
     fn pruned(&self, result: Result<PruneResult>);
 
-    /// Returns the predicted time to download the newest base backup, and to replay the log after it.
+    /// Returns the predicted time of a recovery, as [`DueFacts::prediction`](crate::upkeep::due::DueFacts::prediction) has it.
     fn prediction(&self) -> Option<(Duration, Duration)> {
         None
     }

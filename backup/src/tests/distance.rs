@@ -78,8 +78,8 @@ async fn small_log_objects_arrive_in_order_and_as_fast_as_predicted() {
     let took = start.elapsed();
     assert!(took < 20 * DELAY, "{took:?}");
     let estimate = plan.estimate(&repository).await.unwrap();
-    assert_eq!(estimate.latency, DELAY);
-    assert!((1.0..3.0).contains(&(estimate.seconds / took.as_secs_f64())), "{estimate:?}, but {took:?}");
+    assert_eq!(estimate.speed.latency, DELAY);
+    assert!((1.0..3.0).contains(&estimate.time().div_duration_f64(took)), "{estimate:?}, but {took:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -19,9 +19,5 @@ async fn a_part_of_the_newest_backup_is_restored() {
     let speed = measure(&repository(&store), T1, &root.path().join("scratch"), &Options::tiny()).await.unwrap();
     assert!(speed.objects > 1 && speed.log_bytes > 40 * 8, "{speed:?}");
     assert!(speed.table_bytes > 0 && speed.table_bytes <= base.bytes, "{speed:?}");
-    assert!(
-        speed
-            .predict(RestoreSize { base_bytes: base.bytes, ..RestoreSize::default() }.with_log(speed.log_bytes, 9))
-            .is_some()
-    );
+    assert!(speed.predict(RestoreSize::of_base(&base).with_log(speed.log_bytes, 9)).is_some());
 }

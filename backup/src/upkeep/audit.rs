@@ -204,7 +204,7 @@ impl Auditor {
         let from = base.at.lsn.next();
         catalog.list_log(&access, timeline, from, archived).await?;
         let (mut slices, missing) = catalog.archive(timeline).cover(timeline, from, archived);
-        let of_base = RestoreSize { base_bytes: BaseInfo::from(&base).bytes, ..RestoreSize::default() };
+        let of_base = RestoreSize::of_base(&BaseInfo::from(&base));
         *size = Some(slices.iter().fold(of_base, |size, slice| size.with_log(slice.bytes, 1)));
         let mut lost = Vec::new();
         for range in missing {

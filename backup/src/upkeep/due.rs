@@ -107,7 +107,7 @@ pub struct DueFacts {
     pub is_damaged: bool,
     /// The current time in microseconds since the Unix epoch.
     pub now_us: u64,
-    /// Predicted time to download the newest base backup, and to replay the log after it.
+    /// The predicted time of a recovery: the part that a new base backup would leave, and the part that is due to the log.
     pub prediction: Option<(Duration, Duration)>,
     /// The objective `recovery.rto`, if it is set.
     pub rto: Option<Duration>,
@@ -115,10 +115,10 @@ pub struct DueFacts {
 
 impl DueFacts {
     /// Whether the log takes more than half of the time that the objective leaves for it. A new base backup does not help
-    /// if the download takes too long.
+    /// if the rest takes too long.
     fn is_log_long(&self) -> bool {
-        let (Some((download, replay)), Some(rto)) = (self.prediction, self.rto) else { return false };
-        rto > download && replay > (rto - download) / 2
+        let (Some((of_base, of_log)), Some(rto)) = (self.prediction, self.rto) else { return false };
+        rto > of_base && of_log > (rto - of_base) / 2
     }
 }
 

@@ -90,8 +90,10 @@ pub struct ArchiverOptions {
 /// The commit timestamps of a confirmed upload, and when it was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UploadTimes {
-    /// The timestamp of the record before the upload. `None` if the upload begins the archive of its timeline.
-    pub prev: Option<CommitTs>,
+    /// The record before the upload. `None` if the upload begins the archive of its timeline.
+    pub prev: Option<Position>,
+    /// The epoch of all uploaded records.
+    pub epoch: Epoch,
     /// The timestamp of the first uploaded record.
     pub first: CommitTs,
     /// The timestamp of the last uploaded record.
@@ -442,8 +444,9 @@ impl Archiver {
         }
         if let Some(observer) = self.options.observer.as_ref().filter(|_| self.options.fence.is_some()) {
             let WalHeader { min_ts: first, max_ts: last, .. } = pending.header;
-            let prev = (!session.is_empty).then_some(pending.prev.ts);
-            (observer.confirmed)(UploadTimes { prev, first, last, first_write: pending.first_write, stored_at });
+            let prev = (!session.is_empty).then_some(pending.prev);
+            let epoch = pending.header.name.epoch;
+            (observer.confirmed)(UploadTimes { prev, epoch, first, last, first_write: pending.first_write, stored_at });
         }
         let mut status = self.handle.lock();
         status.uploaded = (status.uploaded.0 + pending.bytes.len() as u64, status.uploaded.1 + 1);

@@ -3560,7 +3560,7 @@ pub struct ArchiveStatus {
     pub rpo_ms: u64,
     #[prost(uint64, tag = "11")]
     pub rto_ms: u64,
-    /// Predicted time of a restore, or 0 if no restore was measured yet.
+    /// Predicted time from the start of a restore until the cluster commits a write, or 0 if that is not known.
     #[prost(uint64, tag = "12")]
     pub predicted_rto_ms: u64,
     /// The last test restore, if there was one.
@@ -3605,6 +3605,29 @@ pub struct ArchiveStatus {
     /// On a primary: the restore points of instant restores that remain although no member has said that it needs one.
     #[prost(string, repeated, tag = "28")]
     pub unused_points: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What `predicted_rto_ms` rests on. Releases before 0.9.0 leave it out, and predict the restore of one node.
+    #[prost(message, optional, tag = "29")]
+    pub prediction_basis: ::core::option::Option<PredictionBasis>,
+}
+/// What the predicted time of a recovery rests on.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PredictionBasis {
+    /// Number of nodes that vote.
+    #[prost(uint64, tag = "1")]
+    pub nodes: u64,
+    /// The predicted time with `restore --instant`.
+    #[prost(uint64, tag = "2")]
+    pub instant_ms: u64,
+    /// How much the restored node must send to the others before the first commit, and at how many bytes per second.
+    #[prost(uint64, tag = "3")]
+    pub transfer_bytes: u64,
+    #[prost(uint64, tag = "4")]
+    pub transfer_rate: u64,
+    /// Whether the primary has measured that rate, or `replication.copy_rate` allows no more. Otherwise it is assumed.
+    #[prost(bool, tag = "5")]
+    pub is_rate_measured: bool,
+    #[prost(bool, tag = "6")]
+    pub is_rate_limited: bool,
 }
 /// The oldest acknowledged write of a client that is not archived, whether or not it is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4017,6 +4040,24 @@ pub struct DiagnoseResponse {
     /// What was measured for the recovery objectives and is not in the repository yet, as JSON. Empty if no events are requested.
     #[prost(string, tag = "6")]
     pub objectives: ::prost::alloc::string::String,
+    /// Absent until the node has looked at its lost writes.
+    #[prost(message, optional, tag = "7")]
+    pub lost_tails: ::core::option::Option<LostTails>,
+}
+/// The writes of clients that a node has lost in elections, and may have acknowledged. Times are commit timestamps.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LostTails {
+    /// The ID of the node's disk.
+    #[prost(uint64, tag = "1")]
+    pub disk: u64,
+    /// The list is complete for the epochs that began after the first time, and up to the second one.
+    #[prost(uint64, tag = "2")]
+    pub after_us: u64,
+    #[prost(uint64, tag = "3")]
+    pub until_us: u64,
+    /// For each time that the node has truncated its log: the oldest such write.
+    #[prost(uint64, repeated, tag = "4")]
+    pub oldest_writes_us: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrafficRequest {

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_engine::Epoch;
+use mainstay_engine::{Epoch, Lsn};
 
 use super::{Core, LogEnd, NodeReport, PeerId, PrimaryProgress};
 use crate::rule::DiskId;
@@ -16,6 +16,12 @@ impl Core {
     #[must_use]
     pub const fn committed(&self) -> LogEnd {
         self.committed
+    }
+
+    /// The last primary that this node has heard since its start, and the last record that was on its disk then.
+    #[must_use]
+    pub fn last_primary(&self) -> Option<(DiskId, Lsn)> {
+        self.primary_durable.map(|(primary, durable)| (primary.disk, durable))
     }
 
     /// Notes what a heartbeat says about the primary's log.

@@ -324,13 +324,19 @@ impl Core {
             configuration.all_members().filter(is_one).map(|m| m.disk).collect()
         };
         let slow = state.peers.iter().filter(|(_, peer)| peer.is_slow).map(|(disk, _)| *disk);
+        let remote = state.peers.iter().filter(|(_, peer)| peer.has_remote_tables).map(|(disk, _)| *disk);
+        // A member that cannot fetch its tables says that it is unfit.
+        let mut complete: Vec<_> =
+            those(&|_, peer| state.is_complete(peer) && !(peer.has_remote_tables && peer.is_unfit));
+        complete.retain(|disk| *disk != self.me.disk || !(self.facts.has_remote_tables && self.facts.is_unfit));
         Some(SurvivalFacts {
             configuration: configuration.clone(),
             superseded: state.superseded.clone(),
             is_established: state.is_established,
             is_new: self.facts.now.saturating_sub(state.since) < self.timeouts().timeout,
             caught_up: those(&|member, _| self.has_caught_up(member)),
-            complete: those(&|_, peer| state.is_complete(peer)),
+            complete,
+            with_remote_tables: remote.chain(self.facts.has_remote_tables.then_some(self.me.disk)).collect(),
             informed: those(&|_, peer| peer.stored_configuration == Some(configuration.stored())),
             slow: slow.chain(self.is_slow().then_some(self.me.disk)).collect(),
             unproven_connections: self.unproven_connections().iter().map(|pair| pair.map(|m| m.disk)).collect(),

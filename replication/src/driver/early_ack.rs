@@ -31,6 +31,8 @@ pub(super) struct SharedAckState {
     replicated: Watermark,
     /// The epoch that this node leads or has led last, and the failover that began it.
     failover: Mutex<Option<(Epoch, UnplannedFailover)>>,
+    /// The last primary that this node had heard before it led, and the last record on its disk.
+    predecessor: Mutex<Option<(DiskId, Lsn)>>,
     /// The first hello of each member to this node as the primary of an epoch.
     first_hellos: Mutex<(Epoch, BTreeMap<DiskId, Hello>)>,
     cut: watch::Sender<Option<CutTail>>,
@@ -70,6 +72,12 @@ impl Driver {
         *self.early_acks.failover.lock()
     }
 
+    /// The last primary that this node had heard before it became the primary itself, and the last record that was on its disk then.
+    #[must_use]
+    pub fn predecessor(&self) -> Option<(DiskId, Lsn)> {
+        *self.early_acks.predecessor.lock()
+    }
+
     /// What a member said about its log when it first connected to this node as the primary of `epoch`.
     #[must_use]
     pub fn first_hello_of(&self, disk: DiskId, epoch: Epoch) -> Option<Hello> {
@@ -102,6 +110,9 @@ impl Driver {
                 let mut freshness = self.early_acks.freshness.lock();
                 freshness.learn(proved, core.acknowledged().lsn, store.applied().get());
             }
+        }
+        if core.leads().is_some() {
+            *self.early_acks.predecessor.lock() = core.last_primary();
         }
         if let Some(failover) = core.leads().zip(core.failover()) {
             *self.early_acks.failover.lock() = Some(failover);

@@ -158,6 +158,7 @@ pub struct Driver {
     freshness: Mutex<FreshnessTracker>,
     /// Transfers of the primary's data that failed since the last success.
     failed_transfers: AtomicU32,
+    transfer_meter: outgoing::TransferMeter,
     /// Whether the last answer of a primary was that it can continue this node's log.
     log_connects: AtomicBool,
     /// Lock 1. Held while a transfer of the primary's data is being received.
@@ -222,6 +223,7 @@ impl Driver {
             cluster: watch::Sender::default(),
             survival: Mutex::default(),
             freshness: Mutex::default(),
+            transfer_meter: Default::default(),
             failed_transfers: AtomicU32::new(0),
             log_connects: AtomicBool::new(false),
             slow_phase: Mutex::default(),

@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::store::{Identity, Store};
@@ -27,11 +28,42 @@ const WINDOW: usize = 8;
 const PART_BYTES: usize = 120 << 10;
 /// Number of parts that are read at a time, while the previous ones are sent.
 const CHUNK_PARTS: usize = 8;
+/// A smaller transfer says little about the rate, because buffers hold much of it.
+const MEASURED_BYTES_MIN: u64 = 16 << 20;
+
+/// Measures how fast this node sends its data. Concurrent transfers share the network, so their bytes count together.
+#[derive(Debug, Default)]
+pub(super) struct TransferMeter {
+    sent_bytes: AtomicU64,
+    /// Bytes per second during the last large transfer, or 0.
+    rate: AtomicU64,
+}
+
+impl TransferMeter {
+    fn add(&self, parts: &[CheckpointPart]) {
+        let bytes = parts.iter().map(|part| if let CheckpointPart::Data(data) = part { data.len() as u64 } else { 0 });
+        self.sent_bytes.fetch_add(bytes.sum(), Ordering::Relaxed);
+    }
+
+    /// Notes that a transfer has ended, which began when `before` bytes had been sent.
+    fn finish(&self, before: u64, took: Duration) {
+        let bytes = self.sent_bytes.load(Ordering::Relaxed).saturating_sub(before);
+        if bytes >= MEASURED_BYTES_MIN {
+            self.rate.store((bytes as f64 / took.as_secs_f64().max(1e-3)) as u64, Ordering::Relaxed);
+        }
+    }
+}
 
 /// The receiving end of a transfer. It yields parts, and finally an error if the transfer ended early.
 type PartReceiver<T> = mpsc::Receiver<Result<T, String>>;
 
 impl Driver {
+    /// The bytes per second that this node has sent during its last large transfer, if there was one since its start.
+    #[must_use]
+    pub fn transfer_rate(&self) -> Option<u64> {
+        Some(self.transfer_meter.rate.load(Ordering::Relaxed)).filter(|rate| *rate > 0)
+    }
+
     /// Streams a checkpoint of this node, without the tables that the receiver has. The stream may end with an error.
     ///
     /// # Errors
@@ -92,16 +124,19 @@ impl Driver {
         let known = BTreeSet::from_iter(known);
         tables.retain(|table| !known.contains(&table.blake3));
         let mut reader = CheckpointReader { store: Arc::clone(&store), files, tables: tables.into_iter(), table: None };
+        let (began, sent_before) = (self.now(), self.transfer_meter.sent_bytes.load(Ordering::Relaxed));
         while !chunk.is_empty() {
             // The receiver could not continue from this checkpoint. Of a newer one, it lacks only the tables that have changed.
             if store.log().oldest() > position.lsn.next() {
                 return Err(self.why_log_is_gone());
             }
+            self.transfer_meter.add(&chunk);
             let reading = blocking(move || reader.next_chunk().map(|next| (reader, next)));
             let (read, sent) = tokio::join!(reading, out.send(chunk));
             sent?;
             (reader, chunk) = read.map_err(|e| e.to_string())?;
         }
+        self.transfer_meter.finish(sent_before, self.now().saturating_sub(began));
         Ok(position)
     }
 }
@@ -181,6 +216,18 @@ impl<T> Drop for PartSender<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_large_transfer_gives_a_rate_and_concurrent_ones_add_up() {
+        let meter = TransferMeter::default();
+        let send = |mib: usize| meter.add(&[CheckpointPart::Data(vec![0; mib << 20].into())]);
+        send(15);
+        meter.finish(0, Duration::from_secs(1));
+        assert_eq!(meter.rate.load(Ordering::Relaxed), 0);
+        [20, 20].into_iter().for_each(send);
+        meter.finish(15 << 20, Duration::from_secs(4));
+        assert_eq!(meter.rate.load(Ordering::Relaxed), 10 << 20);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_receiver_that_accepts_nothing_is_given_up_and_sees_that_the_transfer_is_not_complete() {

@@ -14,6 +14,8 @@ use mainstay_replication::survival::{AvailabilityImpact, CommitBlocker, Durabili
 
 use super::EndpointResponse;
 
+use crate::prediction::Assumptions;
+
 /// What the nodes have answered at one moment.
 #[derive(Clone, Debug)]
 pub struct ClusterFacts {
@@ -266,8 +268,10 @@ pub struct ArchiveFacts {
     pub rpo_ms: Option<u64>,
     /// The objective `recovery.rto`.
     pub rto_ms: Option<u64>,
-    /// How long a restore of everything would take.
+    /// How long it would take from the start of a restore until the cluster commits a write.
     pub predicted_restore_ms: Option<u64>,
+    /// What that prediction rests on.
+    pub(crate) assumptions: Assumptions,
     /// Describes the stored retention policies that do not apply.
     pub(crate) unapplied: Vec<String>,
     /// Describes the archived writes that recent takeovers have left behind.
@@ -697,6 +701,7 @@ impl ArchiveFacts {
             rpo_ms: number(a.rpo_ms),
             rto_ms: number(a.rto_ms),
             predicted_restore_ms: number(a.predicted_rto_ms),
+            assumptions: a.prediction_basis.map(Assumptions::from).unwrap_or_default(),
             unapplied: a.notes.clone(),
             left_behind: a.left_behind.clone(),
             failing: a.failing.clone(),

@@ -75,7 +75,9 @@ fn all_nodes(p: &PrimaryFacts) -> [String; 3] {
         }
         _ => p.site_loss(),
     };
+    let is_down = p.archive.as_ref().is_some_and(|archive| archive.repository.error.is_some());
     let data = match loss {
+        PotentialLoss::Nothing if is_down => "at risk until the repository works again".to_owned(),
         PotentialLoss::Nothing => "safe".to_owned(),
         PotentialLoss::Last { ms: Some(ms), .. } => format!("{} at risk", size::millis(ms)),
         PotentialLoss::Last { records, ms: None } => format!("{} at risk", counted(records, "record")),
@@ -84,7 +86,7 @@ fn all_nodes(p: &PrimaryFacts) -> [String; 3] {
     };
     let writes = match (loss, p.archive.as_ref().and_then(|archive| objectives::rto(loss, archive).1)) {
         (PotentialLoss::Everything(why), _) => format!("stop: {why}"),
-        (_, Some(ms)) => format!("after a restore (about {} for one node)", size::millis(ms.max(1000))),
+        (_, Some(ms)) => format!("after a restore (about {})", size::millis(ms.max(1000))),
         (_, None) => "after a restore of unknown duration".to_owned(),
     };
     ["all nodes".to_owned(), data, writes]
@@ -120,6 +122,7 @@ mod tests {
     use mainstay_replication::rule::Mode;
 
     use super::*;
+    use crate::facts::ReportedValue;
     use crate::judge::tests::{cluster, in_zones, primary};
 
     fn sites(mode: Mode, min_in_sync: u8) -> PrimaryFacts {
@@ -137,11 +140,15 @@ mod tests {
                 ["zone a", "safe", "resume by themselves"],
                 ["zone b", "safe", "resume by themselves after 30s"],
                 ["zone c", "safe", "continue"],
-                ["all nodes", "850 ms at risk", "after a restore (about 12.0 s for one node)"]
+                ["all nodes", "850 ms at risk", "after a restore (about 12.0 s)"]
             ]
         );
         let json = serde_json::to_string(&entries(&p)[1]).unwrap();
         assert_eq!(json, r#"{"zone":"b","data":"safe","writes":"resume","relies_on":null,"wait_ms":30000}"#);
+        p.archive.as_mut().unwrap().exposure = ReportedValue::Known(None);
+        assert_eq!(table(&p)[3][1], "safe");
+        p.archive.as_mut().unwrap().repository.error = Some("timeout".to_owned());
+        assert_eq!(table(&p)[3][1], "at risk until the repository works again");
         p.archive.as_mut().unwrap().repository.is_on_own_disk = true;
         assert_eq!(table(&p)[3][1], "all at risk");
         assert!(table(primary(&mut cluster(3))).is_empty(), "the primary has just lost its role");

@@ -22,6 +22,7 @@ pub mod max_lag;
 mod objectives;
 mod overview;
 pub mod period;
+pub mod prediction;
 pub mod recovery;
 mod sentences;
 pub mod spares;

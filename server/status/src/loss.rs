@@ -55,6 +55,11 @@ impl PrimaryFacts {
         if own_cost.is_some_and(|(_, cost)| cost.durability == DurabilityImpact::Safe) {
             return PotentialLoss::Nothing;
         }
+        let is_down = self.archive.as_ref().is_some_and(|archive| archive.repository.error.is_some());
+        let needs_repository = |id| self.members.iter().any(|member| member.id == id && member.has_remote_tables);
+        if is_down && self.replicas.iter().all(|replica| needs_repository(replica.id)) {
+            return PotentialLoss::Unknown("the replicas still need the repository, which is failing");
+        }
         // With a bound, the election does not wait for the replica with the newest log.
         let kept = if self.bound.is_some() { newest.durable_lsn.min(self.commit_lsn) } else { newest.durable_lsn };
         self.after(kept, newest.lag_ms)

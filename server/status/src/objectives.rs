@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::PotentialLoss;
 use super::facts::{ArchiveFacts, PrimaryFacts};
 use crate::format::size;
+use crate::prediction::about;
 
 /// The objectives `recovery.rpo` and `recovery.rto`.
 #[derive(Debug, Default, Serialize)]
@@ -26,7 +27,11 @@ impl ObjectivesOverview {
         let Some(archive) = &primary.archive else { return Self::default() };
         let loss = primary.site_loss();
         let (rpo_met, rpo) = compare("RPO", rpo(loss), archive.rpo_ms);
-        let (rto_met, rto) = compare("RTO", rto(loss, archive), archive.rto_ms);
+        let (rto_met, mut rto) = compare("RTO", rto(loss, archive), archive.rto_ms);
+        let is_too_slow = rto_met == Some(false) && !matches!(loss, PotentialLoss::Everything(_));
+        if let Some(ms) = archive.rto_ms.and_then(|ms| archive.assumptions.instant_within(ms)).filter(|_| is_too_slow) {
+            rto += &format!(" Only a restore with --instant meets it, in {}.", about(ms));
+        }
         let (rpo_objective_ms, rto_objective_ms) = (archive.rpo_ms, archive.rto_ms);
         Self { rpo_objective_ms, rto_objective_ms, rpo_met, rto_met, sentences: vec![rpo, rto] }
     }
@@ -56,9 +61,7 @@ pub(super) fn rto(loss: PotentialLoss, archive: &ArchiveFacts) -> Figure {
         _ if repository.damage.is_some() => unknown("the repository is damaged"),
         _ if repository.error.is_some() => unknown("the repository is failing"),
         (_, None) => unknown("the time of a restore is not measured"),
-        // The prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
-        (_, Some(ms @ ..1_000)) => ("a restore of one node would take about 1 s or less".to_owned(), Some(ms)),
-        (_, Some(ms)) => (format!("a restore of one node would take about {}", size::millis(ms)), Some(ms)),
+        (_, Some(ms)) => (archive.assumptions.describe(ms), Some(ms)),
     }
 }
 
@@ -78,9 +81,12 @@ fn compare(name: &str, (figure, ms): Figure, objective_ms: Option<u64>) -> (Opti
 
 #[cfg(test)]
 mod tests {
+    use mainstay_backup::evidence::prediction::TransferRate;
+
     use super::*;
     use crate::facts::ReportedValue;
     use crate::judge::tests::{archive, cluster, failed_test, primary};
+    use crate::prediction::Assumptions;
 
     fn with(change: fn(&mut ArchiveFacts)) -> ObjectivesOverview {
         let mut facts = cluster(1);
@@ -91,10 +97,33 @@ mod tests {
     }
 
     #[test]
+    fn the_rto_is_that_of_the_whole_cluster_and_names_the_rate_of_its_transfer() {
+        let sentence = |ms, instant_ms, rate| {
+            let mut facts = cluster(1);
+            let a = archive(&mut facts);
+            a.rto_ms = Some(60_000);
+            a.predicted_restore_ms = Some(ms);
+            a.assumptions = Assumptions { nodes: 3, instant_ms: Some(instant_ms), transfer_bytes: 1 << 30, rate };
+            ObjectivesOverview::new(primary(&mut facts)).sentences.remove(1)
+        };
+        let assumed = TransferRate::new(None, None);
+        assert_eq!(
+            sentence(180_000, 12_000, assumed),
+            "RTO: a recovery of 3 nodes would take about 3 min, including a transfer of 1.0 GiB between the nodes at an assumed \
+             100.0 MiB/s; the objective of 60.0 s is NOT met. Only a restore with --instant meets it, in about 12.0 s."
+        );
+        assert!(sentence(180_000, 61_000, assumed).ends_with("is NOT met."));
+        assert!(sentence(50_000, 12_000, assumed).ends_with("is met."));
+        assert!(sentence(1, 1, TransferRate::new(Some(9 << 20), None)).contains("at the measured 9.0 MiB/s"));
+        assert!(sentence(1, 1, TransferRate::new(None, Some(1 << 20))).contains("1.0 MiB/s (replication.copy_rate)"));
+        assert!(!sentence(1, 1, TransferRate::new(Some(1 << 40), None)).contains("transfer"));
+    }
+
+    #[test]
     fn an_objective_is_met_only_by_a_known_figure() {
         let sentences = [
             "RPO: a restore would lose 850 ms now; the objective of 10.0 s is met.",
-            "RTO: a restore of one node would take about 3 min; the objective of 15 min is met.",
+            "RTO: a recovery of one node would take about 3 min; the objective of 15 min is met.",
         ];
         assert_eq!(with(|_| ()).sentences, sentences);
         let met = |change| {
@@ -118,7 +147,7 @@ mod tests {
         let without = with(|a| a.rto_ms = None);
         assert_eq!(
             without.sentences[1],
-            "RTO: a restore of one node would take about 3 min; no objective is set (recovery.rto)."
+            "RTO: a recovery of one node would take about 3 min; no objective is set (recovery.rto)."
         );
     }
 }

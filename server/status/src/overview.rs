@@ -48,7 +48,7 @@ pub struct ClusterOverview {
     /// The sentence about the last test restore.
     #[serde(skip)]
     pub test_restore: Option<String>,
-    /// Predicted time to restore everything from the repository. Only known with an objective.
+    /// Predicted time from the start of a restore until the cluster commits a write. Only known with an objective.
     predicted_restore_ms: Option<u64>,
     /// The RPO and the RTO.
     #[serde(flatten)]

@@ -77,6 +77,7 @@ pub(super) fn primary_loss(p: &PrimaryFacts) -> String {
     match p.primary_loss() {
         _ if p.replicas.is_empty() => "there is no replica".to_owned(),
         PotentialLoss::Last { records, .. } => format!("the last {} would be lost", counted(records, "record")),
+        PotentialLoss::Unknown(why) => format!("data may be lost, because {why}"),
         _ => "no acknowledged write would be lost".to_owned(),
     }
 }

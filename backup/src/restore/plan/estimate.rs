@@ -1,4 +1,4 @@
-//! Predicts how long the download of a restore will take, by measuring the rate and the latency.
+//! Measures how fast the repository delivers the objects of a plan, without writing anything.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 
 use super::RestorePlan;
 use crate::error::Result;
-use crate::evidence::speed::ROUND_TRIPS;
+use crate::evidence::speed::{RestoreSize, RestoreSpeed};
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::documents::TableRef;
@@ -19,15 +19,23 @@ use crate::restore::selection::BaseSelection;
 /// If the first, small sample takes longer, the network is the limit, and a large sample would only take more time.
 const SLOW: Duration = Duration::from_secs(2);
 
-/// The predicted duration of a download.
+/// What a restore has to download, and how fast the repository has delivered a part of that.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct DownloadEstimate {
-    /// The duration in seconds.
-    pub seconds: f64,
+    /// What the restore has to download.
+    pub size: RestoreSize,
+    /// The speed of a restore that only had to download.
+    pub speed: RestoreSpeed,
     /// The measured download rate in bytes per second.
     pub download_rate: f64,
-    /// The measured time of a request that transfers nothing.
-    pub latency: Duration,
+}
+
+impl DownloadEstimate {
+    /// The predicted time of all downloads.
+    #[must_use]
+    pub fn time(&self) -> Duration {
+        self.speed.extrapolate(self.size).total()
+    }
 }
 
 impl RestorePlan {
@@ -45,8 +53,8 @@ impl RestorePlan {
         }
     }
 
-    /// Downloads up to 80 MiB of the largest objects, as many at once as a restore does, and predicts how long all downloads
-    /// will take. [`predict`](crate::restore::speed::predict) adds the disk and the replay.
+    /// Downloads up to 80 MiB of the largest objects, as many at once as a restore does.
+    /// [`try_out`](crate::restore::speed::try_out) adds the disk and the replay.
     ///
     /// # Errors
     /// An error of the store.
@@ -60,7 +68,7 @@ impl RestorePlan {
                 Some(prefix) => BaseSelection::of(&access, &self.base, prefix.as_bytes()).await?.sizes().collect(),
                 None => self.base.tables.clone(),
             };
-            let mut download_rate = 1.0;
+            let (mut bytes, mut elapsed) = (0, Duration::ZERO);
             // The first sample lets the limits grow, as they do at the start of a restore.
             for share in [4, 1] {
                 let reads = self.sample(&tables, BYTES_MAX / share, REQUESTS_MAX / share as usize).into_iter();
@@ -70,26 +78,29 @@ impl RestorePlan {
                     (range.end - range.start, async move { Ok(access.get_range(&name, range).await?.len()) })
                 });
                 let started = clock.monotonic();
-                let bytes = limits.in_order(reads).try_fold(0, |sum, n| std::future::ready(Ok(sum + n))).await?;
-                let elapsed = clock.monotonic().saturating_sub(started);
-                download_rate = (bytes as f64 / elapsed.as_secs_f64().max(1e-6)).max(1.0);
+                bytes = limits.in_order(reads).try_fold(0, |sum, n| std::future::ready(Ok(sum + n as u64))).await?;
+                elapsed = clock.monotonic().saturating_sub(started);
                 if elapsed > SLOW {
                     break;
                 }
             }
-            // Large objects take as long as their bytes, and small ones as long as their requests.
-            let time = |bytes: u64, requests: usize| {
-                (bytes as f64 / download_rate).max(latency.as_secs_f64() * requests.div_ceil(limits.width()) as f64)
+            let size = RestoreSize {
+                base_bytes: tables.iter().map(|t| t.bytes).fold(0, u64::saturating_add),
+                // A restore of a prefix also reads the end of each table.
+                tables: self.base.tables.len() as u64,
+                log_bytes: self.log_bytes(),
+                objects: self.slices.len() as u64,
             };
-            let table_bytes = tables.iter().map(|t| t.bytes).fold(0, u64::saturating_add);
-            // A table needs two requests, and half as many tables are in progress as log objects.
-            let tables = time(table_bytes, (4 * tables.len()).max(self.base.tables.len()));
-            let log = time(self.fetch_bytes().saturating_sub(self.bytes_of(|_| true)), self.slices.len());
-            Ok(DownloadEstimate {
-                seconds: (latency * ROUND_TRIPS).as_secs_f64() + tables + log,
-                download_rate,
+            let speed = RestoreSpeed {
+                table_bytes: bytes,
+                tables: elapsed,
+                log_bytes: bytes,
+                log: elapsed,
+                objects: 0,
                 latency,
-            })
+            };
+            let download_rate = (bytes as f64 / elapsed.as_secs_f64().max(1e-6)).max(1.0);
+            Ok(DownloadEstimate { size, speed, download_rate })
         })
     }
 

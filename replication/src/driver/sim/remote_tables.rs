@@ -20,6 +20,7 @@ use super::stories::{play, until_all_vote};
 use super::world::{DIR, World};
 use crate::driver::{BaseOffer, TableSource, TableState, install_transfer};
 use crate::rule::{DiskId, Mode, Part};
+use crate::survival::DurabilityImpact;
 
 /// The file that lists the tables that a transfer has left out.
 const LIST: &str = "REMOTE";
@@ -259,8 +260,11 @@ fn an_outage_of_the_repository_causes_no_hand_over_and_leaves_no_trouble() {
                 set((primary + i - 1) % 3 + 1, state);
             }
             w.writes(2).await;
+            sleep(ms(5_000)).await;
+            let survival = w.driver(primary).unwrap().survival().unwrap();
+            let safe = survival.nodes().filter(|(_, impact)| impact.durability == DurabilityImpact::Safe).count();
+            assert_eq!(safe, if state == TableState::Stalled { 0 } else { 3 });
         }
-        sleep(ms(5_000)).await;
         assert_eq!((w.settle().await, epoch(&w), w.ledger.lock().seen.transfers), (primary, before, 0));
         for n in w.nodes() {
             assert_eq!(w.driver(n).unwrap().role.borrow().trouble, None);

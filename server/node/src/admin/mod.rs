@@ -238,6 +238,7 @@ impl Node {
         v1::DiagnoseResponse {
             recoveries: self.recoveries.all().iter().filter_map(|r| serde_json::to_string(r).ok()).collect(),
             objectives: waiting.and_then(|history| serde_json::to_string(&history).ok()).unwrap_or_default(),
+            lost_tails: self.archive.evidence.lost_tails(),
             configuration,
             events: self.host.events.since(since_us).iter().filter_map(|e| serde_json::to_string(e).ok()).collect(),
             metrics: self.service.metrics().text(&status, storage.as_ref(), expires, &self.host.events),

@@ -92,8 +92,7 @@ impl supervisor::SupervisorHost for NodeSupervisorHost<'_> {
     }
 
     fn prediction(&self) -> Option<(Duration, Duration)> {
-        let size = self.session.supervisor.size()?;
-        self.evidence.speed()?.predict(size)
+        self.evidence.prediction(self.driver).map(|prediction| (prediction.of_base(), prediction.of_log()))
     }
 
     fn delegate_base(&self) -> BoxFuture<'_, Option<BaseInfo>> {

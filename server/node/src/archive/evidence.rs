@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use mainstay_backup::Repository;
 use mainstay_backup::evidence::objectives::ObjectiveHistory;
+use mainstay_backup::evidence::objectives::notes::{FailoverDoubt, Note, PredictionBasis};
+use mainstay_backup::evidence::prediction::RecoveryPrediction;
 use mainstay_backup::evidence::recorder::{ConfirmedUpload, Observation, Recorder, Restorability};
 use mainstay_backup::evidence::recovery::RecoveryMethod;
 use mainstay_backup::evidence::speed::RestoreSpeed;
@@ -20,6 +22,7 @@ use mainstay_backup::timers::scaled;
 use mainstay_backup::upload::archive::{ArchiverState, UploadObserver, UploadTimes};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
+use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::period;
 use mainstay_tasks::spawn_blocking;
@@ -27,10 +30,12 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
+use super::doubts::{Doubts, Election};
+use super::layout::KnownLayout;
 use super::settings::StoredSettings;
-use super::term::OwnerSessions;
+use super::term::{OwnerSession, OwnerSessions};
 use super::{BaseBackupState, OldestUnarchivedWrite};
-use crate::events::EventLog;
+use crate::host::Host;
 use crate::service::system_keys::{SystemKey, delete, read_json};
 use crate::service::{AckHistory, is_client_write};
 
@@ -58,6 +63,10 @@ struct RecorderState {
     loss: Option<LossTimes>,
     /// How fast this node restored a part of a backup.
     speed: Option<RestoreSpeed>,
+    rpo_ms: Option<u64>,
+    rto_ms: Option<u64>,
+    /// Whether the recorder knows a base backup of this timeline.
+    has_base: bool,
 }
 
 /// The history that release 0.5.0 stored under `OLD_KEY`.
@@ -71,13 +80,15 @@ struct OldRecord {
 #[derive(Debug)]
 pub struct EvidenceCollector {
     sessions: Arc<OwnerSessions>,
-    events: EventLog,
+    host: Host,
+    layout: KnownLayout,
+    doubts: Doubts,
     state: Mutex<RecorderState>,
 }
 
 impl EvidenceCollector {
-    pub(super) fn new(sessions: Arc<OwnerSessions>, events: EventLog) -> Self {
-        Self { sessions, events, state: Mutex::default() }
+    pub(super) fn new(sessions: Arc<OwnerSessions>, host: Host, layout: KnownLayout) -> Self {
+        Self { sessions, host, layout, doubts: Doubts::default(), state: Mutex::default() }
     }
 
     pub(super) fn speed(&self) -> Option<RestoreSpeed> {
@@ -89,10 +100,26 @@ impl EvidenceCollector {
         self.recorder().set_speed(speed);
     }
 
-    /// Returns the predicted time of a restore in milliseconds. `None` if its speed was not measured, or only at a much smaller size.
+    /// Predicts the recovery from the loss of all nodes. `None` if the speed of a restore was not measured, or only at a much smaller
+    /// size, or if the verdict depends on a node of which it is not known whether it can read the repository.
     #[must_use]
-    pub fn predicted_ms(&self) -> Option<u64> {
-        self.speed()?.predict_ms(self.sessions.current()?.supervisor.size()?)
+    pub fn prediction(&self, driver: &Driver) -> Option<RecoveryPrediction> {
+        let speed = self.speed()?;
+        let size = self.sessions.current()?.supervisor.size()?;
+        let [best, worst] = self.layout.best_and_worst(driver).map(|layout| layout.predict(&speed, size));
+        let possible_ms = best?.ms()..worst?.ms();
+        let is_open = self.state.lock().rto_ms.is_some_and(|ms| possible_ms.contains(&ms));
+        worst.filter(|_| !is_open)
+    }
+
+    fn basis(&self, prediction: RecoveryPrediction) -> PredictionBasis {
+        let passed = self.sessions.test_results().filter(|test| test.error.is_empty() && test.percent == 100);
+        PredictionBasis {
+            layout: prediction.layout,
+            transfer_bytes: prediction.transfer_bytes(),
+            instant_ms: Some(prediction.instant_ms()),
+            tested_us: passed.map(|test| test.at_us),
+        }
     }
 
     /// Tells the recorder what preceded an owner session: a move to this repository, or the end of another timeline.
@@ -136,11 +163,10 @@ impl EvidenceCollector {
         if evidence.address != address {
             *evidence = RecorderState { address, recorder: Recorder::new(store.time().0), ..RecorderState::default() };
         }
-        evidence.recorder.set_objectives(
-            (rpo_ms > 0).then_some(rpo_ms),
-            (rto_ms > 0).then_some(rto_ms),
-            store.time().0,
-        );
+        let [rpo_ms, rto_ms] = [rpo_ms, rto_ms].map(|ms| (ms > 0).then_some(ms));
+        evidence.recorder.set_objectives(rpo_ms, rto_ms, store.time().0);
+        evidence.rpo_ms = rpo_ms;
+        evidence.rto_ms = rto_ms;
     }
 
     /// Records the exposure of uncommitted writes that the next primary may lack. It cannot account for them then.
@@ -149,11 +175,26 @@ impl EvidenceCollector {
     }
 
     /// Returns an observer that records the uploads of an archiver.
-    pub(super) fn observer(self: &Arc<Self>, store: &Arc<Store>, acks: &Arc<AckHistory>) -> UploadObserver {
-        let (this, store, acks) = (Arc::clone(self), Arc::clone(store), Arc::clone(acks));
-        let confirmed = move |UploadTimes { prev, first, last, first_write, stored_at }| {
+    pub(super) fn observer(
+        self: &Arc<Self>,
+        driver: &Arc<Driver>,
+        store: &Arc<Store>,
+        acks: &Arc<AckHistory>,
+    ) -> UploadObserver {
+        let (this, driver, store, acks) = (Arc::clone(self), Arc::clone(driver), Arc::clone(store), Arc::clone(acks));
+        let confirmed = move |UploadTimes { prev, epoch, first, last, first_write, stored_at }| {
+            let election = prev.filter(|kept| kept.epoch < epoch).map(|kept| Election { kept, epoch, began: first });
+            let rpo_ms = this.state.lock().rpo_ms;
+            let matters = |doubt: &FailoverDoubt| {
+                rpo_ms.is_some_and(|ms| doubt.began_us.saturating_sub(doubt.oldest_us).div_ceil(1000) > ms)
+            };
+            // The doubt comes first, so that no upload of the records has the good exposure without it.
+            if let Some(doubt) = election.and_then(|election| election.doubt(&driver, &store, &acks)).filter(matters) {
+                this.add_doubt(doubt);
+            }
             let first_write = first_write.map(|write| CommitTs(unslowed_us(&store, acks.earliest(&store, write))));
-            this.recorder().confirm(ConfirmedUpload { prev, first, last, first_write }, cluster_us(&store, stored_at));
+            let upload = ConfirmedUpload { prev: prev.map(|prev| prev.ts), first, last, first_write };
+            this.recorder().confirm(upload, cluster_us(&store, stored_at));
         };
         UploadObserver { is_client_write, confirmed: Arc::new(confirmed) }
     }
@@ -188,7 +229,8 @@ impl EvidenceCollector {
             return;
         }
         let checked = self.sessions.audit_status().unwrap_or_default();
-        let restorability = match self.sessions.bases() {
+        let bases = self.sessions.bases();
+        let restorability = match &bases {
             _ if is_gone || checked.damage.is_some() => Restorability::Unrestorable,
             BaseBackupState::Newest(base) | BaseBackupState::Inherited(base) => Restorability::Since(base.created_us),
             _ if store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0)) => Restorability::AwaitsOwn,
@@ -197,17 +239,24 @@ impl EvidenceCollector {
         let exposed_us =
             if let Some(OldestUnarchivedWrite::Write(ts)) = exposed { Some(unslowed_us(store, ts)) } else { None };
         let led_us = cluster_us(store, driver.led_until());
-        let seen = Observation { restorability, is_failing, exposed_us, led_us, predicted_ms: self.predicted_ms() };
+        let prediction = self.prediction(driver);
+        let predicted_ms = prediction.map(|prediction| prediction.ms());
+        let seen = Observation { restorability, is_failing, exposed_us, led_us, predicted_ms };
+        let basis = prediction.map(|prediction| self.basis(prediction));
         let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 
-        let RecorderState { recorder, events_from_us, loss, .. } = &mut *self.state.lock();
+        let RecorderState { recorder, events_from_us, loss, has_base, .. } = &mut *self.state.lock();
         recorder.observe(seen, now_us);
+        basis.into_iter().for_each(|basis| recorder.set_basis(basis));
+        if let Some(base) = bases.newest().filter(|_| !std::mem::replace(has_base, true)) {
+            recorder.set_first_base(base.created_us);
+        }
         checked.intact_at.into_iter().for_each(|at| recorder.audited(at.0));
         if let Some(times) = checked.loss_times.filter(|times| loss.replace(*times) != Some(*times)) {
             recorder.damaged(in_cluster(times.intact), in_cluster(times.found), in_cluster(times.until));
         }
-        let events = self.events.since(*events_from_us);
+        let events = self.host.events.since(*events_from_us);
         *events_from_us = events.iter().map(|event| event.time_us + 1).fold(*events_from_us, u64::max);
         recorder.add(ObjectiveHistory {
             entries: events.iter().filter_map(period::entry).collect(),
@@ -220,7 +269,7 @@ impl EvidenceCollector {
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         store: &Arc<Store>,
-        acks: &AckHistory,
+        acks: &Arc<AckHistory>,
         repository: &Repository,
     ) {
         let observing = async {
@@ -245,7 +294,36 @@ impl EvidenceCollector {
                 }
             }
         };
-        tokio::join!(observing, uploading);
+        let accounting = async {
+            while self.state.lock().rpo_ms.is_some() {
+                self.doubts.read_lost_tails(driver, store, acks).await;
+                sleep(INTERVAL).await;
+            }
+        };
+        tokio::join!(observing, uploading, accounting);
+    }
+
+    /// What this node has lost in elections, for the primary that asks.
+    #[must_use]
+    pub fn lost_tails(&self) -> Option<v1::LostTails> {
+        self.doubts.lost_tails()
+    }
+
+    /// Asks the other nodes for what the records of an owner need, until the future is dropped.
+    pub(super) async fn ask_members(self: Arc<Self>, driver: Arc<Driver>, session: Arc<OwnerSession>) {
+        let has_rto = self.state.lock().rto_ms.is_some();
+        let layout = async {
+            if has_rto {
+                self.layout.ask_voters(&self.host, &driver, &session).await;
+            }
+        };
+        tokio::join!(layout, self.doubts.settle(&self.host, &driver, |doubt| self.add_doubt(doubt)));
+    }
+
+    fn add_doubt(&self, doubt: FailoverDoubt) {
+        let entries = vec![doubt.to_event(doubt.began_us)];
+        self.recorder().add(ObjectiveHistory { entries, ..ObjectiveHistory::default() });
+        self.doubts.add(doubt);
     }
 
     /// Uploads the remaining records when the node stops or changes its settings.
@@ -277,6 +355,7 @@ impl EvidenceCollector {
         let prove = || async {
             let mut stored = repository.history(began_us, &repository.recoveries().await?.0).await?;
             stored.history.extend(self.recorder().unsent(None, store.time().0));
+            stored.history.doubts().into_iter().for_each(|doubt| self.doubts.add(doubt));
             // Before the first record, there may have been no repository at all.
             let first_us = stored.history.proved().iter().filter_map(|all| Some(all.first()?.from_us)).min();
             repository
@@ -308,7 +387,7 @@ impl EvidenceCollector {
 }
 
 /// Converts an earlier monotonic time of this node to the time of the cluster.
-fn cluster_us(store: &Store, at: Duration) -> u64 {
+pub(super) fn cluster_us(store: &Store, at: Duration) -> u64 {
     let age = store.env().clock.monotonic().saturating_sub(at);
     store.time().0.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX))
 }

@@ -9,9 +9,11 @@
 mod backups;
 mod base_backups;
 mod copy;
+mod doubts;
 mod evidence;
 mod exposure;
 mod intended_mode;
+mod layout;
 mod measure;
 mod ownership;
 pub(crate) mod promotion;
@@ -40,6 +42,7 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::host::Host;
 use crate::service::{Failure, Service};
+use layout::KnownLayout;
 use remote_tables::RepositoryTables;
 use settings::SettingsTask;
 use test_restore::TestRestoreTask;
@@ -118,8 +121,9 @@ impl Archive {
             object_bytes_max: usize::try_from(object_bytes_max).unwrap_or(usize::MAX),
             ..ArchiverOptions::default()
         };
+        let layout = KnownLayout::new(config.transfer_limit);
         Ok(Self(Arc::new(ArchiveParts {
-            evidence: Arc::new(EvidenceCollector::new(Arc::clone(&sessions), host.events.clone())),
+            evidence: Arc::new(EvidenceCollector::new(Arc::clone(&sessions), host.clone(), layout)),
             settings,
             ownership,
             sessions,

@@ -37,8 +37,8 @@ use crate::service::system_keys::{SystemKey, read_json, write_json};
 /// Keys of the last results in the system keyspace.
 const KEY: &[u8] = &[SystemKey::TestRestore as u8];
 const COPY_KEY: &[u8] = &[SystemKey::TestRestore as u8, b'c'];
-/// Time between the start of a primary and the first test, if none is due earlier.
-const FIRST_DELAY: Duration = Duration::from_secs(600);
+/// Time between the first base backup and the first test of a repository. A new or restored cluster is busy at first.
+const FIRST_DELAY: Duration = Duration::from_secs(120);
 /// Pause after a failed test, whose cause may have passed. It doubles with each further failure.
 const RETRY_PAUSE: Duration = Duration::from_secs(60);
 /// Maximum amount of data that a test downloads.
@@ -158,12 +158,15 @@ impl TestRestoreTask {
             test.set_result(last.filter(|last| last.is_about(repository, timeline)));
         }
         let interval = self.interval / tests.len() as u32;
+        let _ = session.supervisor.bases().wait_for(|bases| bases.newest().is_some()).await;
         while !interval.is_zero() {
+            let is_one_untested = tests.iter().any(|test| test.last_us().is_none() && test.end() > Lsn::ZERO);
+            let last_us = tests.iter().filter_map(RepositoryTester::last_us).max().filter(|_| !is_one_untested);
             let repaired = futures::future::select_all(tests.iter().map(|test| Box::pin(test.until_repaired())));
             let repeated = futures::future::select_all(tests.iter().map(|test| Box::pin(test.until_pause_ends())));
             let next = tokio::select! {
                 biased;
-                () = until_due(&store, tests.iter().filter_map(RepositoryTester::last_us).max(), interval) => {
+                () = until_due(&store, last_us, interval) => {
                     tests.iter().filter(|test| test.end() > Lsn::ZERO).min_by_key(|test| test.last_us())
                 }
                 (test, ..) = repaired => Some(test),

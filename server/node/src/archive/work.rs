@@ -190,7 +190,7 @@ impl ArchiveTasks<'_> {
             writer: writer_id(driver, store, epoch),
             options: ArchiverOptions {
                 interval: archive.options.interval.min(interval_max),
-                observer: Some(archive.evidence.observer(store, &self.service.acks)),
+                observer: Some(archive.evidence.observer(driver, store, &self.service.acks)),
                 ..archive.options.clone()
             },
         }
@@ -238,6 +238,7 @@ impl ArchiveTasks<'_> {
         let own = Arc::clone(store);
         let _tasks = [
             spawn(Arc::clone(evidence).complete_records(Arc::clone(store), writer.epoch, repository.clone())),
+            spawn(Arc::clone(evidence).ask_members(Arc::clone(driver), Arc::clone(&session))),
             spawn(measure::repeat(Arc::clone(&session), Arc::clone(evidence), Arc::clone(store), rto.is_some())),
             spawn(archive.test_restores.clone().run(Arc::clone(store), writer.epoch, Arc::clone(&session))),
             spawn(unused_points::repeat(Arc::clone(&session), Arc::clone(driver), repository.clone())),

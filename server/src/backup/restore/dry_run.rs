@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use mainstay_backup::evidence::speed::RestoreTime;
 use mainstay_backup::restore::plan::DownloadEstimate;
 use mainstay_backup::restore::speed;
 use mainstay_backup::{Repository, RestorePlan};
@@ -25,11 +26,11 @@ async fn predict(
     plan: &RestorePlan,
     reading: DownloadEstimate,
     data: &Path,
-) -> anyhow::Result<(f64, f64)> {
+) -> anyhow::Result<RestoreTime> {
     // The sample is written to the disk of the restore.
     let parent = data.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
     let scratch = PrivateDirectory::create(parent, speed::TRIAL_PREFIX)?;
-    Ok(speed::predict(repository, plan, reading, scratch.path()).await?)
+    Ok(speed::try_out(repository, plan, reading, scratch.path()).await?)
 }
 
 /// Prints the plan and its estimate. Returns the plan, which changes if an object is unusable.
@@ -40,12 +41,14 @@ pub(super) async fn run(
     plan: RestorePlan,
 ) -> anyhow::Result<RestorePlan> {
     let (plan, reading) = plan.rehearse(repository).await?;
-    let mut report = Report { plan: &plan, estimated_download_seconds: reading.seconds, estimated_seconds: None };
+    let mut report =
+        Report { plan: &plan, estimated_download_seconds: reading.time().as_secs_f64(), estimated_seconds: None };
     // The other kinds of restore do not wait until whole tables are written.
     if let Some(data) = args.data.as_deref().filter(|_| args.prefix.is_none() && !args.instant) {
         match predict(repository, &plan, reading, data).await {
-            Ok((download, all)) => {
-                (report.estimated_download_seconds, report.estimated_seconds) = (download, Some(all))
+            Ok(time) => {
+                report.estimated_download_seconds = time.total().saturating_sub(time.replay).as_secs_f64();
+                report.estimated_seconds = Some(time.total().as_secs_f64());
             }
             Err(e) => output::eprint(format!(
                 "warning: cannot restore a sample, so the estimate lacks the disk and the replay: {e:#}"
@@ -60,7 +63,7 @@ pub(super) async fn run(
             None if args.instant => format!("about {download} until the running node has downloaded everything"),
             None => format!("about {download} to download"),
         };
-        let (rate, latency) = (size::bytes(reading.download_rate as u64), reading.latency.as_millis());
+        let (rate, latency) = (size::bytes(reading.download_rate as u64), reading.speed.latency.as_millis());
         format!(
             "{plan}\n  estimate  {estimate}; the repository delivers {rate}/s, and takes {latency} ms a request\n\
              nothing was restored (dry run)"

@@ -2,7 +2,7 @@
 
 use mainstay_backup::catalog::settings::KEEP;
 use mainstay_backup::supervisor::known_repository::RepositoryLocation;
-use mainstay_backup::{Catalog, Repository, coverage};
+use mainstay_backup::{BaseInfo, Catalog, Repository, Target, coverage, plan};
 use mainstay_engine::CommitTs;
 use mainstay_node::config::{COPY, default_text};
 use serde::Serialize;
@@ -12,6 +12,10 @@ use serde::Serialize;
 pub(super) struct BackupSummary {
     /// Size of the newest base backup.
     pub(super) data_bytes: Option<u64>,
+    /// The time of the last record in that base backup.
+    pub(super) base_us: Option<u64>,
+    /// Stored size of the log after that base backup.
+    pub(super) log_bytes: Option<u64>,
     /// The first and the last moment that can be restored.
     pub(super) restorable_us: Option<(u64, u64)>,
     /// Number of gaps in the restorable range, since the start of the period.
@@ -31,8 +35,12 @@ pub(super) struct BackupSummary {
 
 impl BackupSummary {
     pub(super) async fn read(repository: &Repository, is_encrypted: bool, since_us: u64) -> Self {
-        let (covered, catalog) =
-            tokio::join!(coverage(repository, CommitTs(since_us)), Catalog::load_latest(repository));
+        let (covered, catalog, latest) = tokio::join!(
+            coverage(repository, CommitTs(since_us)),
+            Catalog::load_latest(repository),
+            plan(repository, Target::Latest, None)
+        );
+        let latest = latest.ok();
         let has_open_split = async { catalog.as_ref().ok()?.has_open_split(repository).await.ok() }.await;
         let settings = catalog.ok().and_then(|catalog| catalog.settings());
         let value = |path: &str| {
@@ -41,8 +49,11 @@ impl BackupSummary {
             Some(if settings.unapplied.contains(path) || text == "all" { "" } else { text })
         };
         let (error, covered) = (covered.as_ref().err().map(ToString::to_string), covered.unwrap_or_default());
+        let base = latest.as_ref().map(|latest| BaseInfo::from(&latest.base)).or_else(|| covered.bases.last().cloned());
         Self {
-            data_bytes: covered.bases.last().map(|base| base.bytes),
+            data_bytes: base.as_ref().map(|base| base.bytes),
+            base_us: base.as_ref().map(|base| base.ts.0),
+            log_bytes: latest.map(|latest| latest.log_bytes()),
             restorable_us: covered.window_us,
             gaps: covered.gaps.len(),
             gaps_since_us: Some(covered.gaps_since_us).filter(|us| *us > since_us),

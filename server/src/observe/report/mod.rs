@@ -2,6 +2,7 @@
 
 mod backups;
 mod chart;
+mod headline;
 mod page;
 
 use std::path::PathBuf;
@@ -23,6 +24,7 @@ use crate::backup::{ClusterRepositoryArgs, relation};
 use crate::failure::usage;
 use crate::{GlobalArgs, output};
 use backups::BackupSummary;
+use headline::headline;
 
 /// Write a page that shows whether the RPO and the RTO were met
 #[derive(Debug, Args)]
@@ -33,8 +35,7 @@ Examples:
 
 The history is in the repository, so --repository is enough when all nodes are gone. Running nodes add their newest records.
 
-Exit code 4 if an objective was missed; 3 if a part of the history cannot be read; otherwise 0. The code is also 0 if the \
-verdict is unknown, so a script that needs proof must check that `verdict` in report.json is `met`.")]
+Exit code 0 if the objectives were met; 4 if one was missed; 3 if that is unknown, or a part of the history cannot be read.")]
 pub struct ReportArgs {
     /// Directory for report.html and report.json
     dir: PathBuf,
@@ -52,7 +53,7 @@ pub struct ReportArgs {
 struct Report {
     /// `met`, `missed` or `unknown`.
     verdict: &'static str,
-    /// The verdict in one sentence, with the period that it covers.
+    /// The verdict, with the period that it covers and all that limits it.
     headline: String,
     /// A warning if the covered period is much shorter than the requested one.
     #[serde(skip)]
@@ -126,7 +127,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ReportArgs) -> anyhow::Result
     let is_met = period.is_met();
     let report = Report {
         verdict: mainstay_drill::page::met(is_met),
-        headline: page::headline(&period, shares_disk(&nodes, &repository), backups.has_open_split == Some(true)),
+        headline: headline(&period, &backups, shares_disk(&nodes, &repository)),
         short_period: page::short_period(&period, request),
         cluster,
         repository: repository.url().to_owned(),
@@ -146,7 +147,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ReportArgs) -> anyhow::Result
     output::print(global.output, &report, || page::text(&report) + &written)?;
     Ok(match is_met {
         Some(false) => Exit::NegativeVerdict,
-        _ if report.problems.is_empty() => Exit::Ok,
+        Some(true) if report.problems.is_empty() => Exit::Ok,
         _ => Exit::Warnings,
     })
 }

@@ -9,6 +9,7 @@ use mainstay_status::format::plural::counted;
 use mainstay_status::format::size::{bytes, millis, millis_up};
 use mainstay_status::format::time::utc_seconds;
 use mainstay_status::period::{ObjectiveOutcome, PeriodReport, PeriodRequest, is};
+use mainstay_status::prediction::about;
 use mainstay_status::recovery::RecoverySummary;
 use maud::{Markup, html};
 
@@ -26,14 +27,15 @@ const METHODS: [(&str, &str); 9] = [
         "exposure",
         "The age of the oldest acknowledged write that no restore could return. The cluster records it for each upload to the \
          repository, by its own clock. If a node has failed before it stored its records, the times at which the repository received \
-         the log give an upper bound.",
+         the log give an upper bound. A hole in the evidence meets the objective only if the exposure at its start plus its whole \
+         length is below the objective, and the repository could be restored on both sides.",
     ),
     (
-        "predicted restore",
-        "The time for one node to download the newest base backup and to replay the log after it. It follows from their size and the \
-         number of requests, at the speed of a sample that the cluster restores each day. It leaves out the time to decide, to get a \
-         machine and to start a node. It also leaves out the transfer of the data to a second node, which a cluster of several nodes \
-         needs before it accepts writes.",
+        "predicted recovery",
+        "The time from the start of a restore until the cluster, with all its nodes, commits a write. One node downloads the newest base \
+         backup and replays the log after it, at the speed of a sample that the cluster restores each day. The start of the nodes is \
+         added, and so is the transfer of the data that the other nodes cannot read in the repository. The time to decide and to get \
+         machines is left out. Releases before 0.9.0 predicted only the restore of one node.",
     ),
     (
         "damage",
@@ -86,10 +88,10 @@ fn worst(o: &ObjectiveOutcome) -> String {
     }
 }
 
-/// Formats the worst RTO. A prediction omits the fixed costs of a restore, so its milliseconds would mislead.
+/// Formats the worst RTO. The milliseconds of a short prediction would mislead.
 fn worst_rto(o: &ObjectiveOutcome) -> String {
     let is_prediction = o.worst_source == Some("monitoring") && o.unrestorable_ms == 0;
-    if is_prediction && matches!(o.worst_ms, Some(..1_000)) { "about 1 s or less".to_owned() } else { worst(o) }
+    o.worst_ms.filter(|ms| is_prediction && *ms < 1_000).map_or_else(|| worst(o), about)
 }
 
 fn objective(o: &ObjectiveOutcome) -> String {
@@ -186,44 +188,9 @@ fn sources(report: &Report) -> String {
     }
 }
 
-fn period(p: &PeriodReport) -> String {
+pub(super) fn period(p: &PeriodReport) -> String {
     let why = if p.begins_with_backups { " (when the backups began)" } else { "" };
     format!("{}{why} to {}", utc_seconds(p.from_us), utc_seconds(p.to_us))
-}
-
-/// Returns the verdict in one sentence, which an auditor can quote without the rest of the page.
-pub(super) fn headline(p: &PeriodReport, shares_disk: Option<bool>, has_open_split: bool) -> String {
-    let names = |is_so: fn(&ObjectiveOutcome) -> bool| match (is_so(&p.rpo), is_so(&p.rto)) {
-        (true, true) => "the RPO and the RTO were",
-        (true, false) => "the RPO was",
-        (false, _) => "the RTO was",
-    };
-    let verdict = match p.is_met() {
-        Some(true) => format!("{} met", names(|o| o.is_met == Some(true))),
-        Some(false) => format!("{} missed", names(|o| o.is_met == Some(false))),
-        None if p.rpo.objective_ms.or(p.rto.objective_ms).is_none() => "no objective is recorded".to_owned(),
-        None => format!("it is not known whether {} met", names(|o| o.objective_ms.is_some() && o.is_met.is_none())),
-    };
-    let disk = match shares_disk {
-        Some(true) => "; the archive shares a disk with the data, so one failure can destroy both",
-        None => "; the archive is a directory, and may share a disk with the data",
-        Some(false) => "",
-    };
-    let lost = match p.recoveries.iter().filter_map(|r| r.lost_writes_at_least).max() {
-        Some(writes) => format!("has lost at least {}", counted(writes, "write")),
-        None => "may have lost writes".to_owned(),
-    };
-    let recoveries = match p.recoveries.len() {
-        0 => String::new(),
-        1 => format!("; the cluster went through 1 recovery, and {lost}"),
-        count => format!("; the cluster went through {count} recoveries, and {lost}"),
-    };
-    let split = if has_open_split {
-        "; a split brain is still open: two clusters have taken writes, and an operator must choose one"
-    } else {
-        ""
-    };
-    format!("In the {} from {}, {verdict}{recoveries}{split}{disk}.", millis((p.to_us - p.from_us) / 1000), period(p))
 }
 
 /// Warns if the period is more than a tenth shorter than the requested one, because the backups began later.
@@ -254,9 +221,13 @@ fn backups(report: &Report) -> [(&'static str, String); 6] {
         Some("") => off.to_owned(),
         Some(text) => text.to_owned(),
     };
+    let log = b.log_bytes.map_or_else(|| "an unknown amount".to_owned(), bytes);
+    let size = |(n, us)| {
+        format!("{} in the base backup of {}, and {log} of compressed log since then", bytes(n), utc_seconds(us))
+    };
     let audit = |us| format!("{}; later damage may not have been found yet", utc_seconds(us));
     [
-        ("size of the data", b.data_bytes.map_or_else(unknown, |n| format!("{} in the newest base backup", bytes(n)))),
+        ("size of the data", b.data_bytes.zip(b.base_us).map_or_else(unknown, size)),
         ("can be restored", b.restorable_us.map_or_else(unknown, range)),
         ("retention", setting(&b.keep, "nothing is deleted")),
         ("encryption", if b.is_encrypted { "by Mainstay, before the upload" } else { "none by Mainstay" }.to_owned()),
@@ -268,12 +239,17 @@ fn backups(report: &Report) -> [(&'static str, String); 6] {
 pub(super) fn html(report: &Report) -> anyhow::Result<String> {
     let p = &report.period;
     let keys = |name| legend([(name, BLUE), ("objective", RED), ("missed", PINK), ("unknown", GRAY)]);
+    let predicted = format!(
+        "the longest predicted recovery on record. The last prediction was for {}{}",
+        p.assumptions.cluster(),
+        p.assumptions.transfer()
+    );
     let body = html! {
         @if let Some(warning) = &report.short_period { p.warning { (warning) } }
         p { b { (report.headline) } }
         .objectives {
-            (outcome_card("RPO: how much could be lost?", &p.rpo, &worst(&p.rpo), "the largest possible loss on record"))
-            (outcome_card("RTO: how long would a recovery take?", &p.rto, &worst_rto(&p.rto), "the longest restore time on record, as predicted for one node"))
+            (outcome_card("Recovery point objective (RPO): how much could be lost?", &p.rpo, &worst(&p.rpo), "the largest possible loss on record"))
+            (outcome_card("Recovery time objective (RTO): how long would a recovery take?", &p.rto, &worst_rto(&p.rto), &predicted))
         }
         @for problem in &report.problems { p.fail { "The report is incomplete: " (problem) } }
         section {
@@ -283,8 +259,8 @@ pub(super) fn html(report: &Report) -> anyhow::Result<String> {
             p.note { "A dot is the loss of a drill or a recovery, and a ring is an upper bound." }
         }
         section {
-            h2 { "Time of a restore" }
-            (keys("predicted for one node"))
+            h2 { "Time of a recovery" }
+            (keys("predicted"))
             (chart::draw(p, |span| &span.rto, &points(p, |entry| entry.rto_ms, |r| r.rto))?)
             p.note {
                 "A dot is the measured time of a test restore, a drill or a recovery, and a ring is an upper bound. "
@@ -326,9 +302,6 @@ pub(super) fn text(report: &Report) -> String {
     let head = &["for", "objective", "worst", "met", "missed", "unknown", "verdict"];
     let mut top = vec![report.headline.clone()];
     top.extend(report.short_period.iter().map(|warning| format!("warning: {warning}")));
-    if p.is_met().is_none() && report.problems.is_empty() {
-        top.push("warning: The verdict is unknown, which does not mean met. The exit code is 0 for both.".to_owned());
-    }
     format!("{}\n\n{}", top.join("\n"), Table { head, rows: outcomes.map(row).into(), remarks }.text())
 }
 

@@ -133,7 +133,6 @@ fn lag(archive: &ArchiveFacts) -> Option<Finding> {
 /// Warns before `recovery.rto` is violated.
 fn restore_time(archive: &ArchiveFacts) -> Option<Finding> {
     let (ms, rto) = archive.predicted_restore_ms.zip(archive.rto_ms).filter(|(ms, rto)| *ms > rto / 4 * 3)?;
-    let (takes, allowed) = (size::millis(ms), size::millis(rto));
-    let text = format!("a restore of one node would take about {takes}; the objective recovery.rto allows {allowed}");
+    let text = format!("{}; the objective recovery.rto allows {}", archive.assumptions.describe(ms), size::millis(rto));
     Some(Finding::new(Kind::RtoAtRisk, text))
 }

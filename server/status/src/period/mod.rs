@@ -5,20 +5,24 @@
 //! open \[I16\]. `model.rs` compares the result with a ledger.
 
 mod evidence;
+mod exposure;
 #[cfg(test)]
 mod model;
 mod outcome;
 
 use mainstay_backup::evidence::objectives::intervals::{Interval, State, flatten};
+use mainstay_backup::evidence::objectives::notes::PredictionBasis;
 use mainstay_backup::evidence::objectives::spans::{ObjectiveTotals, SpanTotals};
 use mainstay_backup::evidence::objectives::{ObjectiveHistory, ReportEvent};
 use mainstay_backup::evidence::recorder::FIRST_BASE_US;
+use mainstay_backup::evidence::recovery::RecoveryMethod;
 use serde::Serialize;
 
 use super::recovery::RecoverySummary;
 use crate::events::{Event, Kind};
+use crate::prediction::Assumptions;
 pub use outcome::ObjectiveOutcome;
-use outcome::{ObjectiveAccessors, RPO, RTO};
+use outcome::{Evidence, ObjectiveAccessors, Outage, RPO, RTO};
 
 /// A period that ends now ends with the newest evidence instead, unless that is older than this.
 const FRESH_US: u64 = 60_000_000;
@@ -77,6 +81,14 @@ pub struct PeriodReport {
     pub rpo: ObjectiveOutcome,
     /// The verdict on `recovery.rto`.
     pub rto: ObjectiveOutcome,
+    /// When all data was last restored before the end of the period: by a test restore, a drill or a recovery. If this is `None`, the
+    /// RTO rests on a prediction alone.
+    pub restored_us: Option<u64>,
+    /// Whether the RTO was missed only by predictions, and `restore --instant` would have met it.
+    pub is_rto_met_with_instant: bool,
+    /// What the last prediction of the period rested on.
+    #[serde(skip)]
+    pub assumptions: Assumptions,
     /// The last audit that is known to have found no damage. Later damage may be undiscovered.
     pub audited_us: Option<u64>,
     /// The recoveries that have replaced a cluster.
@@ -99,49 +111,55 @@ impl PeriodReport {
     pub fn new(request: PeriodRequest, history: ObjectiveHistory, mut recoveries: Vec<RecoverySummary>) -> Self {
         let explained: Vec<_> = recoveries.iter().map(|r| r.record.epoch.0).collect();
         recoveries.retain(|r| r.record.successor_us.is_some());
-        let ends = outage_ends(&recoveries, request.to_us);
         let [rpo, rto] = history.proved();
-        let rto = flatten(ends.iter().filter_map(|end_us| first_prediction(&rto, *end_us)).chain(rto.iter().copied()));
+        let mut outages = outages(&recoveries, &rpo, request.to_us);
+        let first_predictions = outages.iter().filter_map(|outage| first_prediction(&rto, outage.to_us));
+        let rto = flatten(first_predictions.chain(rto.iter().copied()));
         let from_us = start_us(request, [&rpo, &rto]);
         let with_outages = |figures: &ObjectiveAccessors, proved: &[Interval]| {
-            flatten(proved.iter().copied().chain(recoveries.iter().zip(&ends).map(|(r, end)| figures.outage(r, *end))))
+            flatten(proved.iter().copied().chain(outages.iter().map(|outage| figures.outage(*outage))))
         };
-        let whole = [with_outages(&RPO, &rpo), with_outages(&RTO, &rto)];
+        let mut whole = [with_outages(&RPO, &rpo), with_outages(&RTO, &rto)];
+        whole[0] = flatten([exposure::short_holes(&rpo, &whole[0], &recoveries), whole[0].clone()].concat());
         let to_us = end_us(request, from_us, &whole);
-        let mut ends = ends.into_iter();
-        recoveries.retain(|r| ends.next().is_some_and(|end_us| from_us <= end_us) && r.start_us() <= to_us);
+        outages.retain(|outage| from_us <= outage.to_us && outage.from_us < to_us);
 
-        let audited_us = history.summaries.iter().filter_map(|summary| summary.audited_us).max();
         let (rpo_ms, rto_ms) =
             history.known_at(to_us, |summary| Some((summary.rpo_ms, summary.rto_ms))).unwrap_or_default();
-        let mut entries = history.entries;
-        entries.retain(|entry| (from_us..=to_us).contains(&entry.time_us));
+        let mut entries: Vec<_> = history.entries.iter().filter(|e| (from_us..=to_us).contains(&e.time_us)).collect();
         entries.sort();
         entries.dedup();
-        let of = |kinds: &[Kind]| entries.iter().filter(|e| is(e, kinds)).cloned().collect::<Vec<_>>();
+        let of = |kinds: &[Kind]| entries.iter().copied().filter(|e| is(e, kinds)).cloned().collect::<Vec<_>>();
         let explained = [explained, of(&[Kind::TookOver]).iter().filter_map(|e| e.epoch).collect()].concat();
         let mut failovers = of(&FAILOVERS);
         failovers.retain(|e| !is(e, &[Kind::RoleChanged]) || e.epoch.is_none_or(|epoch| !explained.contains(&epoch)));
         let tests = of(&TESTS);
-        let judge = |figures: &ObjectiveAccessors, proved: &[Interval], whole: &[Interval], set_ms: Option<u64>| {
-            let [proved, whole] = [proved, whole].map(|all| within(all, from_us, to_us).collect::<Vec<_>>());
-            let outcome = figures.judge((from_us, to_us), &proved, &whole, &tests, &recoveries);
+        let judge = |figures: &ObjectiveAccessors, all: [&[Interval]; 3], set_ms: Option<u64>| {
+            let [proved, whole, open_failovers] = &all.map(|all| within(all, from_us, to_us).collect::<Vec<_>>());
+            let evidence = Evidence { from_us, to_us, proved, whole, open_failovers, tests: &tests, outages: &outages };
+            let (outcome, states) = figures.judge(evidence);
             // An objective without any evidence is still set.
-            ObjectiveOutcome { objective_ms: outcome.objective_ms.or(set_ms.filter(|_| whole.is_empty())), ..outcome }
+            let objective_ms = outcome.objective_ms.or(set_ms.filter(|_| whole.is_empty()));
+            (ObjectiveOutcome { objective_ms, ..outcome }, states)
         };
+        let (rpo_outcome, rpo_states) = judge(&RPO, [&rpo, &whole[0], &exposure::open_failovers(&history)], rpo_ms);
+        let (rto_outcome, rto_states) = judge(&RTO, [&rto, &whole[1], &[]], rto_ms);
         Self {
             from_us,
             to_us,
             begins_with_backups: from_us > request.from_us,
-            rpo: judge(&RPO, &rpo, &whole[0], rpo_ms),
-            rto: judge(&RTO, &rto, &whole[1], rto_ms),
-            audited_us,
-            recoveries,
+            rpo: rpo_outcome,
+            rto: rto_outcome,
+            restored_us: last_restore_us(&history, &recoveries, to_us),
+            is_rto_met_with_instant: is_met_with_instant(&history, &rto, &rto_states),
+            assumptions: history.basis_near(to_us).unwrap_or_default().into(),
+            audited_us: history.summaries.iter().filter_map(|summary| summary.audited_us).max(),
+            recoveries: outages.iter().map(|outage| outage.recovery.clone()).collect(),
             failovers,
-            tests,
             failed_backups: of(&[Kind::BackupFailed]),
             losses_of_objects: of(&DAMAGE),
-            steps: steps(from_us, to_us, &whole),
+            tests,
+            steps: steps(from_us, to_us, &[rpo_states, rto_states]),
         }
     }
 
@@ -153,10 +171,41 @@ impl PeriodReport {
     }
 }
 
-/// Returns when each outage ended. One that never did lasts until the next one.
-fn outage_ends(recoveries: &[RecoverySummary], to_us: u64) -> Vec<u64> {
+/// Returns the time of each outage. One that never ended lasts until the next one.
+fn outages<'a>(recoveries: &'a [RecoverySummary], exposure: &[Interval], to_us: u64) -> Vec<Outage<'a>> {
     let next = recoveries.iter().skip(1).map(|next| next.record.began_us).chain([to_us]);
-    recoveries.iter().zip(next).map(|(r, next_us)| r.record.outage_to_us().unwrap_or(next_us)).collect()
+    let outage = |(recovery, next_us): (&'a RecoverySummary, u64)| {
+        let (record, earliest_us) = (&recovery.record, recovery.start_us());
+        // The old cluster has worked for as long as it has left evidence. So a later failure takes no verdict back.
+        let later = within(exposure, earliest_us, record.began_us).filter(|_| record.failed_us.is_none());
+        let is_proof = |i: &Interval| i.state == State::Measured && !i.is_upper_bound;
+        let from_us = later.filter(is_proof).fold(earliest_us, |us, i| if i.from_us == us { i.to_us } else { us });
+        Outage { recovery, from_us, to_us: record.outage_to_us().unwrap_or(next_us) }
+    };
+    recoveries.iter().zip(next).map(outage).collect()
+}
+
+/// Returns when all data was last restored up to a time.
+fn last_restore_us(history: &ObjectiveHistory, recoveries: &[RecoverySummary], to_us: u64) -> Option<u64> {
+    // A test that only verifies a sample has no time.
+    let is_passed = |e: &&ReportEvent| {
+        is(e, &[Kind::TestRestoreSucceeded, Kind::DrillFinished]) && e.rto_ms.is_some() && !e.is_only_listed
+    };
+    let tests = history.entries.iter().filter(is_passed).map(|entry| entry.time_us);
+    let earlier_tests = history.notes::<PredictionBasis>().filter_map(|(_, basis)| basis.tested_us);
+    let restores = recoveries.iter().map(|r| &r.record).filter(|record| record.method == RecoveryMethod::Restore);
+    tests.chain(earlier_tests).chain(restores.map(|record| record.ended_us)).filter(|us| *us <= to_us).max()
+}
+
+/// Whether the RTO was missed, and only by `predictions` that `restore --instant` would have met.
+fn is_met_with_instant(history: &ObjectiveHistory, predictions: &[Interval], states: &[Interval]) -> bool {
+    let is_excused = |missed: &Interval| {
+        let assumptions = Assumptions::from(history.basis_near(missed.to_us).unwrap_or_default());
+        within(predictions, missed.from_us, missed.to_us).next().is_some_and(|i| i.state == State::Missed)
+            && missed.objective_ms.is_some_and(|ms| assumptions.instant_within(ms).is_some())
+    };
+    let mut misses = states.iter().filter(|i| i.is_met() == Some(false)).peekable();
+    misses.peek().is_some() && misses.all(is_excused)
 }
 
 /// Extends a new timeline's first prediction back to the end of the outage, since its first base backup takes a moment.
@@ -204,6 +253,8 @@ fn steps(from_us: u64, to_us: u64, [rpo, rto]: &[Vec<Interval>; 2]) -> Vec<SpanT
 
 #[cfg(test)]
 mod tests {
+    use mainstay_backup::evidence::objectives::NodeSummary;
+    use mainstay_backup::evidence::objectives::notes::{FailoverDoubt, Note};
     use mainstay_backup::evidence::recovery::{LostWrites, Recovery};
 
     use super::*;
@@ -250,10 +301,21 @@ mod tests {
         let (all, around) = (|| vec![good(0, 1000)], || vec![good(0, 500), good(572, 1000)]);
         let and = |other| vec![good(0, 1000), other];
         let listed = |entry| vec![ReportEvent { is_only_listed: true, ..entry }];
+        let lagging = || vec![span(0, 500, State::Measured, 9000), good(501, 1000)];
+        let damaged = || vec![good(0, 500), span(501, 502, State::Unknown, 0), good(502, 1000)];
+        let doubt = |s| FailoverDoubt { began_us: 560 * S, oldest_us: s * S, ..FailoverDoubt::default() }.to_event(0);
+        let summaries = vec![NodeSummary { rpo_ms: Some(10_000), ..NodeSummary::default() }];
         for (what, exposure, entries, recoveries, is_met, worst_ms) in [
             ("all is well", all(), vec![], vec![], Some(true), Some(900)),
             ("nothing is known", vec![], vec![], vec![], None, None),
-            ("a second is not", vec![good(0, 500), good(501, 1000)], vec![], vec![], None, Some(900)),
+            ("a short hole", vec![good(0, 500), good(509, 1000)], vec![], vec![], Some(true), Some(9900)),
+            ("a long hole", vec![good(0, 500), good(510, 1000)], vec![], vec![], None, Some(900)),
+            ("a short one after a lag", lagging(), vec![], vec![], None, Some(9000)),
+            ("a short one before damage", damaged(), vec![], vec![], None, Some(900)),
+            ("a failover in doubt", all(), vec![doubt(500)], vec![], None, Some(900)),
+            ("one that is settled", all(), vec![doubt(500), doubt(560)], vec![], Some(true), Some(900)),
+            ("one with a recent loss", all(), vec![doubt(551), doubt(500)], vec![], Some(true), Some(900)),
+            ("one with an old loss", all(), vec![doubt(500), doubt(549)], vec![], None, Some(900)),
             ("a lag", and(span(7, 8, State::Missed, 10_001)), vec![], vec![], Some(false), Some(10_001)),
             ("a later lag", and(span(1000, 1001, State::Missed, 99_000)), vec![], vec![], Some(true), Some(900)),
             ("damage", and(span(7, 8, State::Unrestorable, 0)), vec![], vec![], Some(false), Some(900)),
@@ -269,11 +331,69 @@ mod tests {
         ] {
             let period = PeriodReport::new(
                 ALL,
-                ObjectiveHistory { exposure, entries, ..ObjectiveHistory::default() },
+                ObjectiveHistory { exposure, entries, summaries: summaries.clone(), ..ObjectiveHistory::default() },
                 recoveries,
             );
             assert_eq!((period.is_met(), period.rpo.worst_ms), (is_met, worst_ms), "{what}");
             assert_eq!(period.rpo.reasons.is_empty(), is_met == Some(true), "{what}");
+            let ObjectiveOutcome { missed_share, unknown_share, .. } = period.rpo;
+            let of_shares = if missed_share > 0.0 { Some(false) } else { (unknown_share == 0.0).then_some(true) };
+            assert_eq!(of_shares, is_met, "{what}");
+        }
+    }
+
+    #[test]
+    fn the_hole_between_a_takeover_and_the_first_evidence_is_closed_if_it_is_short() {
+        for (first, method, is_met) in [
+            (573, RecoveryMethod::Restore, Some(true)),
+            (573, RecoveryMethod::Promotion, None),
+            (590, RecoveryMethod::Restore, None),
+        ] {
+            let record = Recovery { serving_us: 571 * S, method, ..recovery(Some(503), true).remove(0).record };
+            let exposure = vec![good(0, 500), good(first, 1000)];
+            let history = ObjectiveHistory { exposure, ..ObjectiveHistory::default() };
+            assert_eq!(PeriodReport::new(ALL, history, vec![RecoverySummary::new(record)]).is_met(), is_met);
+        }
+    }
+
+    #[test]
+    fn an_outage_of_unknown_start_does_not_reach_back_into_the_evidence() {
+        let history = ObjectiveHistory { exposure: vec![good(0, 520), good(572, 1000)], ..ObjectiveHistory::default() };
+        let until = |s| PeriodReport::new(PeriodRequest { to_us: s * S, ..ALL }, history.clone(), recovery(None, true));
+        assert_eq!([520, 521].map(|s| until(s).is_met()), [Some(true), None]);
+    }
+
+    #[test]
+    fn the_rto_rests_on_a_prediction_until_all_data_was_restored() {
+        let passed = |kind, rto_ms| ReportEvent { rto_ms, ..entry(kind, None) };
+        let earlier = |s| PredictionBasis { tested_us: Some(s * S), ..PredictionBasis::default() }.to_event(2000 * S);
+        for (what, entries, restored_us) in [
+            ("nothing", vec![], None),
+            ("a test restore", vec![passed(Kind::TestRestoreSucceeded, Some(1))], Some(500 * S)),
+            ("a drill", vec![passed(Kind::DrillFinished, Some(1))], Some(500 * S)),
+            ("a sample", vec![passed(Kind::TestRestoreSucceeded, None)], None),
+            ("a failure", vec![passed(Kind::TestRestoreFailed, Some(1))], None),
+            ("a test whose event was not read", vec![earlier(7)], Some(7 * S)),
+            ("a test after the period", vec![earlier(1001)], None),
+        ] {
+            let history = ObjectiveHistory { entries, ..ObjectiveHistory::default() };
+            assert_eq!(PeriodReport::new(ALL, history, vec![]).restored_us, restored_us, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_slow_restore_says_whether_an_instant_one_would_have_met_the_rto() {
+        for (state, instant_ms, expected) in [
+            (State::Missed, 10_000, true),
+            (State::Missed, 10_001, false),
+            (State::Unrestorable, 1, false),
+            (State::Measured, 1, false),
+        ] {
+            let entries =
+                vec![PredictionBasis { instant_ms: Some(instant_ms), ..PredictionBasis::default() }.to_event(0)];
+            let restore = vec![good(0, 1000), span(7, 8, state, 1)];
+            let history = ObjectiveHistory { restore, entries, ..ObjectiveHistory::default() };
+            assert_eq!(PeriodReport::new(ALL, history, vec![]).is_rto_met_with_instant, expected, "{state:?}");
         }
     }
 
@@ -305,8 +425,11 @@ mod tests {
     #[test]
     fn the_steps_show_where_nothing_is_known_and_a_failover_is_listed_once() {
         let entries = vec![entry(Kind::RoleChanged, None), entry(Kind::TookOver, None)];
-        let history =
-            ObjectiveHistory { exposure: vec![good(0, 1), good(3, 6)], entries, ..ObjectiveHistory::default() };
+        let history = ObjectiveHistory {
+            exposure: vec![span(0, 1, State::Measured, 9000), good(3, 6)],
+            entries,
+            ..ObjectiveHistory::default()
+        };
         let period = PeriodReport::new(PeriodRequest { to_us: 720 * S, ..ALL }, history, vec![]);
         let measured: Vec<_> = period.steps.iter().map(|step| step.rpo.measured_us / S).collect();
         assert_eq!((&measured[..4], measured.iter().sum()), (&[1, 1, 2, 0][..], 4));

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use mainstay_backup::evidence::objectives::ReportEvent;
-use mainstay_backup::evidence::objectives::intervals::{Interval, State, gaps};
+use mainstay_backup::evidence::objectives::intervals::{Interval, State, flatten, gaps};
 use mainstay_backup::evidence::objectives::spans::ObjectiveTotals;
 use mainstay_backup::evidence::recovery::AchievedObjective;
 use serde::Serialize;
@@ -13,6 +13,9 @@ use crate::events::Kind;
 use crate::format::size::millis_up;
 use crate::format::time::utc_seconds;
 use crate::recovery::RecoverySummary;
+
+/// Maximum number of separate times that a reason names.
+const TIMES_LISTED: usize = 3;
 
 /// Whether one objective was met during a period, with the figures that show it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -66,17 +69,74 @@ pub(super) const RTO: ObjectiveAccessors = ObjectiveAccessors {
     miss: "a restore would have taken too long",
 };
 
+/// The time of an outage, as far as it is known.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Outage<'a> {
+    pub(super) recovery: &'a RecoverySummary,
+    pub(super) from_us: u64,
+    pub(super) to_us: u64,
+}
+
+/// All that is known about one objective during a period. The intervals are in order, and within the period.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Evidence<'a> {
+    pub(super) from_us: u64,
+    pub(super) to_us: u64,
+    /// What the cluster has recorded, and what its log proves.
+    pub(super) proved: &'a [Interval],
+    /// `proved` with the outages, and with the holes that cannot hide a miss.
+    pub(super) whole: &'a [Interval],
+    /// The times that a failover has left open.
+    pub(super) open_failovers: &'a [Interval],
+    pub(super) tests: &'a [ReportEvent],
+    pub(super) outages: &'a [Outage<'a>],
+}
+
+impl Evidence<'_> {
+    fn objective_at(&self, time_us: u64) -> Option<u64> {
+        self.whole.iter().rfind(|i| i.from_us <= time_us).or(self.whole.first())?.objective_ms
+    }
+
+    /// Returns the interval for an event that decides the verdict. However short the event was, it gets a share of the period.
+    fn mark(&self, from_us: u64, to_us: u64, state: State, objective_ms: Option<u64>) -> Interval {
+        let from_us = from_us.clamp(self.from_us, self.to_us - 1);
+        Interval::new(from_us, to_us.clamp(from_us + 1, self.to_us), state, objective_ms)
+    }
+
+    /// Returns the time from each failed test or drill until the next one that has passed.
+    fn failed_tests(&self, objective_ms: Option<u64>) -> Vec<Interval> {
+        let is_failed = |entry: &&ReportEvent| is(entry, &[Kind::TestRestoreFailed, Kind::DrillFailed]);
+        let counted = || self.tests.iter().filter(|entry| !entry.is_only_listed);
+        let until_passed = |failed: &ReportEvent| {
+            let passed = counted().find(|later| later.time_us > failed.time_us && !is_failed(later));
+            let to_us = passed.map_or(self.to_us, |passed| passed.time_us);
+            self.mark(failed.time_us, to_us, State::Unknown, self.objective_at(failed.time_us).or(objective_ms))
+        };
+        counted().filter(is_failed).map(until_passed).collect()
+    }
+}
+
 /// Says for how long and when something was so, or returns `None` if it never was. The ranges are in order.
 fn when(what: &str, ranges: impl IntoIterator<Item = (u64, u64)>) -> Option<String> {
     let ranges: Vec<_> = ranges.into_iter().collect();
-    let (from_us, to_us) = (ranges.first()?.0, ranges.last()?.1);
-    let length = millis_up(ranges.iter().map(|(from, to)| to - from).sum::<u64>().div_ceil(1000));
-    let (from, to) = (utc_seconds(from_us), utc_seconds(to_us));
-    Some(if from == to {
-        format!("{what} for {length} at {from}")
-    } else {
-        format!("{what} for {length} between {from} and {to}")
-    })
+    let runs = ranges.chunk_by(|earlier, later| earlier.1 == later.0);
+    let runs: Vec<_> = runs.filter_map(|run| Some((run.first()?.0, run.last()?.1))).collect();
+    let length = |us: u64| millis_up(us.div_ceil(1000));
+    let describe = |(from_us, to_us): &(u64, u64)| match (utc_seconds(*from_us), utc_seconds(*to_us)) {
+        (from, to) if from == to => format!("for {} at {from}", length(to_us - from_us)),
+        (from, to) => format!("for {} from {from} to {to}", length(to_us - from_us)),
+    };
+    match runs.as_slice() {
+        [] => None,
+        [only] => Some(format!("{what} {}", describe(only))),
+        [.., (last_us, _)] => {
+            let total = length(runs.iter().map(|(from_us, to_us)| to_us - from_us).sum());
+            let mut listed: Vec<_> = runs.iter().take(TIMES_LISTED).map(describe).collect();
+            let more = runs.len() - listed.len();
+            listed.extend((more > 0).then(|| format!("and {more} more, the last at {}", utc_seconds(*last_us))));
+            Some(format!("{what} {} times, for {total} in all ({})", runs.len(), listed.join(", ")))
+        }
+    }
 }
 
 /// A value in milliseconds, whether it is only an upper bound, and where it comes from.
@@ -86,17 +146,17 @@ fn of_recovery(achieved: &AchievedObjective) -> Value {
     (achieved.ms.unwrap_or(achieved.at_least_ms), achieved.is_upper_bound && achieved.ms.is_some(), "recovery")
 }
 
-/// Returns the highest value. `drills` have their value and their objective.
-fn worst(whole: &[Interval], drills: &[(u64, Option<u64>)], achieved: &[AchievedObjective]) -> Option<Value> {
+/// Returns the highest value.
+fn worst(whole: &[Interval], drills_ms: impl Iterator<Item = u64>, achieved: &[AchievedObjective]) -> Option<Value> {
     let monitored = whole.iter().filter(|i| achieved.iter().all(|a| a.ms != i.worst_ms));
     let values = monitored.filter_map(|i| Some((i.worst_ms?, i.is_upper_bound, "monitoring")));
-    let values = values.chain(drills.iter().map(|(ms, _)| (*ms, false, "drill")));
+    let values = values.chain(drills_ms.map(|ms| (ms, false, "drill")));
     values.chain(achieved.iter().filter(|a| a.ms.is_some() || a.is_met.is_some()).map(of_recovery)).max()
 }
 
 impl ObjectiveAccessors {
     /// Returns an outage as one interval, which has the verdict of its recovery. A good one also proves the time since the last upload.
-    pub(super) fn outage(&self, recovery: &RecoverySummary, to_us: u64) -> Interval {
+    pub(super) fn outage(&self, Outage { recovery, from_us, to_us }: Outage<'_>) -> Interval {
         let AchievedObjective { ms, objective_ms, is_met, .. } = (self.achieved)(recovery);
         let state = match is_met {
             Some(false) => State::Missed,
@@ -111,56 +171,73 @@ impl ObjectiveAccessors {
         Interval {
             worst_ms: ms.filter(|_| state == State::Measured),
             is_upper_bound: true,
-            ..Interval::new(recovery.start_us().min(sign_us), to_us, state, objective_ms)
+            ..Interval::new(from_us.min(sign_us), to_us, state, objective_ms)
         }
     }
 
-    /// Judges one objective. `proved` is the evidence of the period, and `whole` is that evidence plus the outages.
-    pub(super) fn judge(
+    /// Returns the drills that count, each with its figure and its objective.
+    fn drills<'a>(
         &self,
-        (from_us, to_us): (u64, u64),
-        proved: &[Interval],
-        whole: &[Interval],
-        tests: &[ReportEvent],
-        recoveries: &[RecoverySummary],
-    ) -> ObjectiveOutcome {
-        let total = ObjectiveTotals::of(whole.iter().copied());
-        let achieved: Vec<_> = recoveries.iter().map(self.achieved).collect();
-        let objective_ms = total.objective_ms.or_else(|| achieved.iter().rev().find_map(|a| a.objective_ms));
-        let objective_at =
-            |time_us| whole.iter().rfind(|i| i.from_us <= time_us).map_or(objective_ms, |i| i.objective_ms);
-        let tests = || tests.iter().filter(|entry| !entry.is_only_listed);
+        evidence: Evidence<'a>,
+        objective_ms: Option<u64>,
+    ) -> Vec<(&'a ReportEvent, u64, Option<u64>)> {
         // A test restore is slowed down on purpose, so only a drill measures the time.
-        let drills = tests().filter(|entry| is(entry, &[Kind::DrillFinished]));
-        let drills: Vec<_> = drills.filter_map(|e| Some(((self.drilled)(e)?, objective_at(e.time_us)))).collect();
-        let worst = worst(whole, &drills, &achieved);
+        let drills = evidence.tests.iter().filter(|entry| !entry.is_only_listed && is(entry, &[Kind::DrillFinished]));
+        let objective_at = |us| if evidence.whole.is_empty() { objective_ms } else { evidence.objective_at(us) };
+        drills.filter_map(|drill| Some((drill, (self.drilled)(drill)?, objective_at(drill.time_us)))).collect()
+    }
+
+    /// Judges one objective. Also returns the state of each moment, from which the verdict and the shares both follow.
+    pub(super) fn judge(&self, evidence: Evidence<'_>) -> (ObjectiveOutcome, Vec<Interval>) {
+        let Evidence { from_us, to_us, proved, whole, open_failovers, outages, .. } = evidence;
+        let achieved: Vec<_> = outages.iter().map(|outage| (self.achieved)(outage.recovery)).collect();
+        let objective_ms = whole.iter().rev().find_map(|i| i.objective_ms);
+        let objective_ms = objective_ms.or_else(|| achieved.iter().rev().find_map(|a| a.objective_ms));
+        let drills = self.drills(evidence, objective_ms);
+        let worst = worst(whole, drills.iter().map(|(_, ms, _)| *ms), &achieved);
+
+        let late_drills = drills.iter().filter(|(_, ms, objective)| objective.is_some_and(|objective| *ms > objective));
+        let late_drills: Vec<_> = late_drills
+            .map(|(drill, _, objective)| {
+                let began_us = drill.time_us.saturating_sub(drill.rto_ms.unwrap_or(0).saturating_mul(1000));
+                evidence.mark(began_us, drill.time_us, State::Missed, *objective)
+            })
+            .collect();
+        let recoveries = |is_met: Option<bool>, state: State| -> Vec<_> {
+            let those = outages.iter().zip(&achieved).filter(|(_, a)| a.is_met == is_met);
+            those.map(|(o, a)| evidence.mark(o.from_us, o.to_us, state, a.objective_ms.or(objective_ms))).collect()
+        };
+        let marks = [
+            ("a drill missed it", late_drills),
+            ("a recovery missed it", recoveries(Some(false), State::Missed)),
+            ("a restore failed in a test", evidence.failed_tests(objective_ms)),
+            ("it cannot be checked for a recovery", recoveries(None, State::Unknown)),
+        ];
+        let marked = marks.iter().flat_map(|(_, marks)| marks).filter(|_| objective_ms.is_some());
+        let states = flatten(whole.iter().chain(open_failovers).chain(marked).copied());
+        let total = ObjectiveTotals::of(states.iter().copied());
 
         let times = |what: &str, all: &[Interval], is_so: &dyn Fn(&Interval) -> bool| {
             when(what, all.iter().filter(|i| is_so(i)).map(|i| (i.from_us, i.to_us)))
         };
         let is_miss = |i: &Interval, state| i.state == state && i.objective_ms.is_some();
-        let say = |holds: bool, why: &str| holds.then(|| why.to_owned());
-        let misses = [
+        let [drill, recovery, test, unchecked] = marks.map(|(why, marks)| (!marks.is_empty()).then(|| why.to_owned()));
+        let reasons = [
             times("the repository could not be restored", proved, &|i| is_miss(i, State::Unrestorable)),
             times(self.miss, proved, &|i| is_miss(i, State::Missed)),
-            say(drills.iter().any(|(ms, objective)| objective.is_some_and(|o| *ms > o)), "a drill missed it"),
-            say(achieved.iter().any(|a| a.is_met == Some(false)), "a recovery missed it"),
-        ];
-        let doubts = [
+            drill,
+            recovery,
             when("there is no evidence", gaps(whole, from_us, to_us)),
             times("the repository may have been damaged or out of reach", proved, &|i| i.state == State::Unknown),
+            times("a write that a failover has lost may have been at risk", open_failovers, &|_| true),
             times("no objective was set", whole, &|i| i.objective_ms.is_none()),
-            say(tests().any(|e| is(e, &[Kind::TestRestoreFailed, Kind::DrillFailed])), "a restore failed in a test"),
-            say(achieved.iter().any(|a| a.is_met.is_none()), "it cannot be checked for a recovery"),
+            test,
+            unchecked,
         ];
-        let (is_missed, is_certain) = (misses.iter().any(Option::is_some), doubts.iter().all(Option::is_none));
-        debug_assert!(
-            is_missed || !is_certain || total.met_us == to_us - from_us,
-            "a time is neither met nor explained"
-        );
+        let unknown_us = to_us - from_us - total.met_us - total.missed_us;
         let share = |us: u64| us as f64 / (to_us - from_us) as f64;
         let earlier: BTreeSet<_> = whole.iter().filter_map(|i| i.objective_ms).collect();
-        ObjectiveOutcome {
+        let outcome = ObjectiveOutcome {
             objective_ms,
             earlier_objectives_ms: earlier.into_iter().filter(|ms| Some(*ms) != objective_ms).collect(),
             worst_ms: worst.map(|(ms, ..)| ms),
@@ -170,13 +247,34 @@ impl ObjectiveAccessors {
             unrestorable_ms: total.unrestorable_us.div_ceil(1000),
             met_share: share(total.met_us),
             missed_share: share(total.missed_us),
-            unknown_share: share(to_us - from_us - total.met_us - total.missed_us),
-            is_met: if is_missed { Some(false) } else { (objective_ms.is_some() && is_certain).then_some(true) },
+            unknown_share: share(unknown_us),
+            is_met: if total.missed_us > 0 { Some(false) } else { (unknown_us == 0).then_some(true) },
             reasons: match objective_ms {
-                Some(_) => misses.into_iter().chain(doubts).flatten().collect(),
+                Some(_) => reasons.into_iter().flatten().collect(),
                 None if whole.is_empty() => vec!["there is no evidence for this period".to_owned()],
                 None => vec!["no objective is recorded for this period".to_owned()],
             },
-        }
+        };
+        debug_assert_eq!(outcome.reasons.is_empty(), outcome.is_met == Some(true), "{outcome:?}");
+        (outcome, states)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn separate_times_are_described_separately() {
+        let said = |ranges: &[(u64, u64)]| when("late", ranges.iter().map(|(a, b)| (a * 1_000_000, b * 1_000_000)));
+        assert_eq!(said(&[]), None);
+        assert_eq!(said(&[(1, 3), (3, 6)]), said(&[(1, 6)]));
+        let two = said(&[(1, 3), (50, 53)]).unwrap();
+        assert!(
+            two.starts_with("late 2 times, for 5.0 s in all (for 2.0 s from") && two.contains(", for 3.0 s"),
+            "{two}"
+        );
+        let many = said(&[(1, 2), (3, 4), (5, 6), (7, 8), (9, 10)]).unwrap();
+        assert!(many.contains("5 times") && many.contains("and 2 more, the last at"), "{many}");
     }
 }

@@ -122,7 +122,8 @@ async fn state(node: &Node) -> v1::StatusResponse {
     }
     if let Some(rule) = rule.filter(|_| leads) {
         add_peers(driver, rule, &mut out);
-        survival::add(driver, &mut out);
+        let is_repository_down = archived.as_ref().is_some_and(|(_, archiver)| archiver.last_error.is_some());
+        survival::add(driver, is_repository_down, &mut out);
         add_lags(driver, disk_query, &mut out.peers).await;
     }
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
@@ -153,7 +154,6 @@ fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
         test_restore: archive.sessions.test_results().map(test_restore),
         rpo_ms: archive.settings.objectives().0,
         rto_ms: archive.settings.objectives().1,
-        predicted_rto_ms: archive.evidence.predicted_ms().unwrap_or(0),
         oldest_restorable_us: archive.sessions.oldest_moment().map_or(0, |ts| ts.0),
         archived_ts_us: s.archived_ts.0,
         address: archive.settings.repository().map(|r| r.address().to_owned()).unwrap_or_default(),

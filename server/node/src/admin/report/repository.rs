@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
+use mainstay_backup::evidence::prediction::{RateSource, RecoveryPrediction};
 use mainstay_backup::{ArchiveStatus, Repository};
 use mainstay_engine::Lsn;
 use mainstay_engine::store::Store;
@@ -67,6 +68,18 @@ async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -
     }
 }
 
+fn basis(prediction: RecoveryPrediction) -> v1::PredictionBasis {
+    let rate = prediction.layout.rate;
+    v1::PredictionBasis {
+        nodes: prediction.layout.nodes,
+        instant_ms: prediction.instant_ms(),
+        transfer_bytes: prediction.transfer_bytes(),
+        transfer_rate: rate.bytes_per_second,
+        is_rate_measured: rate.source == RateSource::Measured,
+        is_rate_limited: rate.source == RateSource::Limit,
+    }
+}
+
 pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveStatus) {
     let Node { archive, disk_query, .. } = node;
     out.on_own_disk = is_on_own_disk(node, store, &out.repository).await;
@@ -75,6 +88,9 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
     out.failing = archive.sessions.failing();
     out.unused_points = archive.sessions.unused_points();
     out.notes = archive.settings.notes();
+    let prediction = archive.evidence.prediction(&node.driver);
+    out.predicted_rto_ms = prediction.map_or(0, |prediction| prediction.ms());
+    out.prediction_basis = prediction.map(basis);
     out.exposure = Some(exposure(node, store, out).await);
     let Some(copy) = archive.copy_status() else { return };
     let end = copy.end.unwrap_or_default();

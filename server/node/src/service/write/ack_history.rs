@@ -48,6 +48,16 @@ impl AckHistory {
         now.into_iter().chain(self.roles.lock().clone()).collect()
     }
 
+    /// Whether this process was the primary of an epoch.
+    pub(crate) fn has_led(&self, epoch: Epoch) -> bool {
+        self.roles.lock().iter().any(|role| role.epoch == epoch)
+    }
+
+    /// Whether a client may have an acknowledgement for a write that was never committed.
+    pub(crate) fn may_have_acknowledged(&self, write: Position) -> bool {
+        !self.has_led(write.epoch) || (write.epoch, write.lsn) <= self.early.lock().last
+    }
+
     /// Notes that an uncommitted write is about to be acknowledged. Returns false if it must not be.
     pub(super) fn allow_early(&self, epoch: Epoch, lsn: Lsn) -> bool {
         let mut early = self.early.lock();
@@ -98,8 +108,7 @@ impl AckHistory {
     pub(crate) fn earliest(&self, store: &Store, write: Position) -> CommitTs {
         // Any later primary may have acknowledged a retry of the write.
         let later: Vec<_> = store.tree().epoch_history().iter().map(|(e, _)| *e).filter(|e| *e > write.epoch).collect();
-        let is_own = |epoch: &Epoch| self.roles.lock().iter().any(|role| role.epoch == *epoch);
-        if !is_own(&write.epoch) || !later.iter().all(is_own) {
+        if !self.has_led(write.epoch) || !later.iter().all(|epoch| self.has_led(*epoch)) {
             return write.ts;
         }
         self.unacknowledged_at(write.lsn).map_or(write.ts, |time| write.ts.max(time))
