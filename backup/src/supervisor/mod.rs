@@ -283,6 +283,12 @@ impl Supervisor {
         self.follows_unrecorded_prune
     }
 
+    /// Whether the supervisor is taking a base backup of this store.
+    #[must_use]
+    pub fn is_backing_up(&self) -> bool {
+        self.backing_up.try_lock().is_err()
+    }
+
     /// What a restore to the newest write has to fetch. `None` until an audit has seen a base backup of this timeline.
     #[must_use]
     pub fn size(&self) -> Option<RestoreSize> {

@@ -235,6 +235,7 @@ impl Node {
         let store =
             self.driver.store().filter(|_| since_us != u64::MAX && self.archive.settings.repository().is_some());
         let waiting = store.map(|store| self.archive.evidence.unsent_records(&self.driver, store));
+        self.service.metrics().backup_running.set(self.archive.base_backups.is_running().into());
         v1::DiagnoseResponse {
             recoveries: self.recoveries.all().iter().filter_map(|r| serde_json::to_string(r).ok()).collect(),
             objectives: waiting.and_then(|history| serde_json::to_string(&history).ok()).unwrap_or_default(),

@@ -34,16 +34,25 @@ pub struct BaseBackups {
     events: EventLog,
     /// Whether the last base backup failed.
     is_failing: AtomicBool,
+    /// Each requested backup holds a clone until it ends, however it ends.
+    running: Arc<()>,
 }
 
 impl BaseBackups {
-    pub(super) const fn new(
+    pub(super) fn new(
         settings: Arc<BackupSettings>,
         ownership: Arc<Ownership>,
         sessions: Arc<OwnerSessions>,
         events: EventLog,
     ) -> Self {
-        Self { settings, ownership, sessions, events, is_failing: AtomicBool::new(false) }
+        Self { settings, ownership, sessions, events, is_failing: AtomicBool::new(false), running: Arc::default() }
+    }
+
+    /// Whether this node is taking a base backup, on request or on its schedule.
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        let is_scheduled = self.sessions.current().is_some_and(|session| session.supervisor.is_backing_up());
+        is_scheduled || Arc::strong_count(&self.running) > 1
     }
 
     /// Creates a base backup of everything that is applied. The receiver gets the progress, and the result as its last
@@ -73,6 +82,7 @@ impl BaseBackups {
         let writer = writer_id(driver, &store, store.log().last().epoch);
         let (tx, rx) = mpsc::channel(16);
         let (this, driver) = (Arc::clone(self), Arc::clone(driver));
+        let running = Arc::clone(&self.running);
         mainstay_tasks::spawn(async move {
             // The timeout of the client ends with the answer to its call, and this may wait longer.
             if let Err(refusal) = this.ownership.check_own(&driver).await {
@@ -100,6 +110,7 @@ impl BaseBackups {
                 }
                 Err(e) => Err(Failure::new(Code::Archive, RetryClass::NotExecuted, e.to_string())),
             };
+            drop(running);
             let _ = tx.send(result).await;
         });
         Ok(rx)

@@ -22,6 +22,7 @@ use mainstay_replication::driver::Driver;
 use prometheus_client::encoding::{EncodeLabelSet, LabelSetEncoder, prometheus_text};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
@@ -88,6 +89,8 @@ impl EncodeLabelSet for RequestLabels {
 pub struct Metrics {
     /// The load of each caller.
     pub callers: CallerRegistry,
+    /// 1 while this node takes a base backup. The node sets it before it asks for the text.
+    pub backup_running: Gauge,
     requests: Family<RequestLabels, Counter>,
     /// The counter of successful requests, and their durations, for each [`RequestKind`].
     succeeded: [(Counter, Arc<DurationHistogram>); RequestKind::ALL.len()],
@@ -101,7 +104,7 @@ impl Default for Metrics {
         let succeeded =
             RequestKind::ALL.map(|r| (requests.get_or_create_owned(&RequestLabels(r.as_str(), "ok")), Arc::default()));
         let stages = ["durable", "committed", "applied"].map(|stage| (stage, Arc::default()));
-        Self { callers: CallerRegistry::default(), requests, succeeded, stages }
+        Self { callers: CallerRegistry::default(), backup_running: Gauge::default(), requests, succeeded, stages }
     }
 }
 
@@ -164,6 +167,7 @@ impl Metrics {
     ) -> String {
         let mut registry = Registry::with_prefix("mainstay");
         registry.register("requests", "Finished requests by operation and result", self.requests.clone());
+        registry.register("backup_running", "1 while this node takes a base backup", self.backup_running.clone());
         let mut samples = SampleWriter(&mut registry);
         samples.durations(
             "request_duration_seconds",
