@@ -4,7 +4,7 @@
 //! the only place that decides whether all is well. The other files show facts and findings. No sentence promises more than the
 //! facts prove \[I13\].
 //!
-//! [`traffic`] and [`usage`] have what the commands and the console share about keys.
+//! [`traffic`] and [`usage`] have what the commands and the console share about keys. [`tiles`] has the console's figures.
 //! [`incident`] and [`period`] judge the past, from [`events`]. [`mod@format`] has the notation of times, sizes and text that the node,
 //! the drill and the commands share.
 
@@ -26,6 +26,7 @@ pub mod prediction;
 pub mod recovery;
 mod sentences;
 pub mod spares;
+pub mod tiles;
 pub mod traffic;
 pub mod usage;
 mod zones;

@@ -15,8 +15,8 @@ pub struct ObjectivesOverview {
     rpo_objective_ms: Option<u64>,
     rto_objective_ms: Option<u64>,
     /// Whether the RPO is met. `None` without an objective, and if it cannot be checked.
-    rpo_met: Option<bool>,
-    rto_met: Option<bool>,
+    pub(crate) rpo_met: Option<bool>,
+    pub(crate) rto_met: Option<bool>,
     /// One sentence for the RPO and one for the RTO, or none without a repository.
     #[serde(skip)]
     pub sentences: Vec<String>,
