@@ -1,5 +1,4 @@
-// Shows the cluster. All texts are inserted as text, never as HTML.
-"use strict";
+// Shows the cluster, and keeps the page up to date.
 
 const VIEW_INTERVAL = 2000;
 const TREND_INTERVAL = 5000;
@@ -18,7 +17,6 @@ const NAME_BYTES_SHOWN = 256;
 const VALUE_BYTES_SHOWN = 65536;
 const MINUTE_US = 60e6;
 
-const $ = (id) => document.getElementById(id);
 const state = {
   view: null, answered: 0, roles: "", events: [], backups: null, showsAllBases: false,
   // The points of the charts, the time between two, and the time under the pointer.
@@ -29,99 +27,6 @@ const state = {
   folder: new Uint8Array(),
   traffic: null, showsAllTraffic: false, mayReadTraffic: true,
 };
-
-function element(name, text, className) {
-  const e = document.createElement(name);
-  if (text !== undefined) e.textContent = text;
-  if (className) e.className = className;
-  return e;
-}
-
-function shape(name, attributes, ...children) {
-  const e = document.createElementNS("http://www.w3.org/2000/svg", name);
-  for (const [key, value] of Object.entries(attributes)) e.setAttribute(key, value);
-  e.append(...children);
-  return e;
-}
-
-// Returns the parts of a message. A command between backticks becomes code, and one that prints a runbook links to it.
-// Keys and values are not messages: they must be shown as they are.
-function message(text) {
-  return text.split(/`([^`]+)`/).map((part, i) => {
-    if (i % 2 === 0) return document.createTextNode(part);
-    const code = element("code", part);
-    const runbook = part.match(/^mainstay runbook ([a-z-]+)$/)?.[1];
-    if (!runbook) return code;
-    const link = Object.assign(element("a"), { href: `runbooks/${runbook}`, target: "_blank" });
-    link.append(code);
-    return link;
-  });
-}
-
-function messageElement(name, text, className) {
-  const e = element(name, undefined, className);
-  e.append(...message(text));
-  return e;
-}
-
-// Returns a cell of a table, with a second line if there is a note.
-function cell(content, className = "", note = "") {
-  const td = element("td", undefined, className);
-  td.append(content, ...(note ? [messageElement("span", note, "quiet")] : []));
-  return td;
-}
-
-function row(...cells) {
-  const tr = element("tr");
-  tr.append(...cells);
-  return tr;
-}
-
-function button(text, className, onclick) {
-  return Object.assign(element("button", text, className), { type: "button", onclick });
-}
-
-// Replaces the children of an element only if they differ, so that a selection or the focus survives an update.
-function fill(parent, children) {
-  const old = parent.childNodes;
-  if (old.length !== children.length) return parent.replaceChildren(...children);
-  children.forEach((child, i) => { if (!child.isEqualNode(old[i])) old[i].replaceWith(child); });
-}
-
-const setText = (id, text) => fill($(id), [document.createTextNode(text)]);
-const setMessage = (id, text) => fill($(id), message(text));
-const setRows = (id, rows) => fill($(id).tBodies[0], rows);
-
-class Refused extends Error {}
-// The node does not know whether the request was executed.
-class Unknown extends Refused {}
-
-// Escapes control characters, so that a text from the object store cannot reverse the text around it.
-function visible(_key, value) {
-  if (typeof value !== "string") return value;
-  return value.replace(/[\p{Cc}\p{Bidi_Control}]/gu, (c) => `\\u{${c.charCodeAt(0).toString(16)}}`);
-}
-
-// With `raw`, texts keep their control characters. That is for keys and values, whose exact bytes matter.
-async function request(path, { method = "GET", timeout = READ_TIMEOUT, raw = false } = {}) {
-  const headers = { "mainstay-console": "1" };
-  const token = sessionStorage.getItem("token");
-  if (token) headers.authorization = `Bearer ${token}`;
-  const response = await fetch(path, { method, headers, signal: method === "GET" ? AbortSignal.timeout(timeout) : null });
-  if (response.status === 401) {
-    forgetKeys();
-    $("login").hidden = false;
-    $("verdict").hidden = $("content").hidden = $("sections").hidden = true;
-    throw Object.assign(new Refused("this cluster needs a token"), { status: 401 });
-  }
-  const text = await response.text();
-  if (response.ok) return JSON.parse(text, raw ? undefined : visible);
-  let reason = text;
-  try { reason = JSON.parse(text, visible).error; } catch { /* The text itself is the message. */ }
-  throw Object.assign(new (response.status === 504 ? Unknown : Refused)(reason.trim()), { status: response.status });
-}
-
-const why = (e) => (e instanceof Refused ? e.message : "this node does not answer");
 
 // Quotes an argument for a shell.
 const quote = (text) => (/^[\w/:.,+@-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
@@ -602,32 +507,6 @@ function showCommand() {
 
 // Keys. The page reads them with the user's own rights.
 
-const hex = (byte) => byte.toString(16).padStart(2, "0");
-const encode = (bytes) => Array.from(bytes, (byte) => `%${hex(byte)}`).join("");
-
-// Returns the bytes of a key or a value, which a node sends as text or as base64.
-function bytesOf(item, name) {
-  if (name in item) return new TextEncoder().encode(item[name]);
-  return Uint8Array.from(atob(item[`${name}_base64`]), (c) => c.charCodeAt(0));
-}
-
-// Returns the text in some bytes, or `null` if they are not UTF-8. If they were cut, the last character may be incomplete.
-function textOf(bytes, isCut = false) {
-  try {
-    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes, { stream: isCut });
-  } catch {
-    return null;
-  }
-}
-
-// Returns bytes for people. Escapes what is invisible, and what could change the text around it.
-function readable(bytes, { isCut = false, keepsLines = false } = {}) {
-  const escape = (c) => (keepsLines && "\n\t".includes(c) ? c : c === "\n" ? "\\n" : `\\u{${c.codePointAt(0).toString(16)}}`);
-  const text = textOf(bytes, isCut)?.replace(/[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, escape) ??
-    Array.from(bytes, (b) => (b >= 32 && b < 127 && b !== 92 ? String.fromCharCode(b) : `\\x${hex(b)}`)).join("");
-  return isCut ? `${text}…` : text;
-}
-
 // Scans with the newest data if the cluster has a primary, and otherwise with the data of this node.
 async function scan(query) {
   const isStale = !state.view.loss && !/(^|&)stale=/.test(query);
@@ -807,64 +686,8 @@ async function updateTraffic() {
   showTraffic();
 }
 
-// Events
+// The other controls
 
-function showEvents({ events }) {
-  state.events = events;
-  const failover = events.findLast((e) => e.event === "took_over");
-  $("failover").textContent = failover ? `≤ ${duration(failover.interrupted_ms)}` : "–";
-  $("failover-when").textContent = failover ? `without writes, ${ago(failover.time_us)}` : "none measured";
-  $("no-events").hidden = events.length > 0;
-  setRows("events", events.slice(-EVENTS_SHOWN).reverse().map((e) => {
-    const when = Object.assign(cell(time(e.time_us)), { title: new Date(e.time_us / 1000).toISOString() });
-    return row(when, cell(e.nodes.join(", "), "quiet"), messageElement("td", e.text, { warning: "warning-text", error: "bad-text" }[e.level]));
-  }));
-}
-
-// Actions
-
-let hiding;
-function tell(text) {
-  setMessage("result", text);
-  $("result").hidden = false;
-  clearTimeout(hiding);
-  hiding = setTimeout(() => { $("result").hidden = true; }, 10000);
-}
-
-function ask(question, yes) {
-  const dialog = $("confirm");
-  $("question").textContent = question;
-  $("yes").textContent = yes;
-  dialog.showModal();
-  return new Promise((resolve) => {
-    $("yes").onclick = () => { resolve(true); dialog.close(); };
-    $("no").onclick = () => dialog.close();
-    dialog.onclose = () => resolve(false);
-  });
-}
-
-async function act(trigger, path, started, done) {
-  trigger.disabled = true;
-  tell(started);
-  try {
-    tell(done(await request(path, { method: "POST" })));
-  } catch (e) {
-    const look = "Look at the events before you try again.";
-    if (e instanceof Unknown) tell(`It is not known whether this was done: ${e.message}. ${look}`);
-    else tell(e instanceof Refused ? `Not done: ${e.message}` : `The node did not answer. ${look}`);
-  }
-  trigger.disabled = false;
-  await Promise.all([update(), updateEvents(), updateBackups()]);
-}
-
-$("switch").onclick = async () => {
-  const id = $("target").value;
-  if (await ask(`Node ${id} becomes the primary. No write is lost, and writes wait for a moment.`, "Switch over")) {
-    await act($("switch"), `v1/switchover?to=${id}`, "Switching over…", (r) => `Node ${r.primary} is the primary now.`);
-  }
-};
-$("backup").onclick = () =>
-  act($("backup"), "v1/backups", "Taking a backup…", (r) => `The backup contains all writes up to LSN ${r.lsn}.`);
 $("restore").onclick = showCommand;
 $("archive").onclick = (event) => {
   const [[from, to], { left, width }] = [restoreWindow(), $("archive").getBoundingClientRect()];
@@ -894,13 +717,6 @@ $("previous-keys").onclick = () => showKeys(state.pages.slice(0, -1));
 $("list-changes").onclick = () => {
   $("listing").hidden = $("folder").hidden = true;
   showDetail({ bytes: prefix(), isPrefix: true });
-};
-$("login").onsubmit = (event) => {
-  event.preventDefault();
-  sessionStorage.setItem("token", $("token").value.trim());
-  $("login").hidden = true;
-  $("verdict").hidden = false;
-  updateAll();
 };
 
 // Updates

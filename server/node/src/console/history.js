@@ -1,5 +1,4 @@
-
-// The history of keys, and the commands that undo changes. The node serves this as the end of console.js.
+// The history of keys, and the commands that undo changes.
 
 // The lengths of the list. The last one is the most that /v1/history returns.
 const CHANGES_SHOWN = [50, 250, 1000];

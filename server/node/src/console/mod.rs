@@ -36,7 +36,16 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The script of the page. It is one response, so that a browser never combines the parts of two releases.
-const SCRIPT: &str = concat!(include_str!("console.js"), include_str!("history.js"));
+/// The files share one scope, and the first one turns on strict mode for all.
+const SCRIPT: &str = concat!(
+    include_str!("dom.js"),
+    include_str!("bytes.js"),
+    include_str!("session.js"),
+    include_str!("events.js"),
+    include_str!("actions.js"),
+    include_str!("console.js"),
+    include_str!("history.js")
+);
 
 const DAY_US: u64 = 24 * 3_600_000_000;
 
