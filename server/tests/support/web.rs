@@ -154,6 +154,18 @@ impl Browser {
         panic!("{selector} takes no click: {reasons:#?}");
     }
 
+    /// Clicks on a button that the page disables at times. A disabled button receives no click.
+    pub async fn click_when_enabled(&self, selector: &str) {
+        let _ = until(selector, async || self.try_click(selector), Result::is_ok).await;
+    }
+
+    /// Submits a token to the console, as soon as it asks for one.
+    pub async fn sign_in(&self, token: &str) {
+        self.until_value("$('login').hidden", json!(false)).await;
+        self.value(&format!("$('token').value = {}", json!(token)));
+        self.click("#login button");
+    }
+
     /// Makes one attempt, which has no effect if it fails. The driver finds the element, computes its position and clicks
     /// there in separate steps, and the page can change between any two of them.
     fn try_click(&self, selector: &str) -> Result<(), Value> {
@@ -171,6 +183,12 @@ impl Browser {
     /// Returns the value of a JavaScript expression.
     pub fn value(&self, expression: &str) -> Value {
         self.in_session("execute/sync", json!({"script": format!("return {expression}"), "args": []}))
+    }
+
+    /// Waits until a JavaScript expression has a value.
+    pub async fn until_value(&self, expression: &str, expected: Value) {
+        let what = format!("{expected} from {expression}");
+        until(&what, async || self.value(expression), |value| *value == expected).await;
     }
 
     /// Waits until the text of an element contains `expected`.

@@ -108,6 +108,10 @@ async fn list(node: &Node, documents: &DocumentCache) -> ListResult {
         }
         Err(e) => return Err(failed(e)),
     }
+    // The archive of a new cluster is younger than the period that was listed.
+    if let Some((from_us, _)) = backups.coverage.window_us {
+        backups.coverage.gaps_since_us = backups.coverage.gaps_since_us.max(from_us);
+    }
     let points = r.restore_points().await.ok();
     backups.restore_points = points.map(|all| all.into_iter().map(|(name, base)| (name, base.to_string())).collect());
     Ok(Arc::new(backups))

@@ -8,15 +8,15 @@ use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, Member, TrafficRequest, TrafficResponse};
 use mainstay_replication::rule::Part;
 use mainstay_status::facts::{ArchiveFacts, ClusterFacts, PrimaryFacts, TestRestore};
-use mainstay_status::format::plural::counted;
-use mainstay_status::format::size::millis;
 use mainstay_status::recovery::{self, RecoverySummary};
-use mainstay_status::{ClusterOverview, PotentialLoss, primary};
+use mainstay_status::tiles::Tiles;
+use mainstay_status::{ClusterOverview, primary};
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::backups::{BackupOverview, ListingCache};
+use super::viewer::Viewer;
 use crate::access::VisibleCallers;
 use crate::admin::Node;
 use crate::metrics::callers::{CallerTotals, used};
@@ -60,6 +60,9 @@ pub(super) struct ConsoleView {
     standby_of: Option<String>,
     /// The recoveries of the cluster, oldest first.
     recoveries: Vec<RecoverySummary>,
+    tiles: Tiles,
+    /// What `status` says about the RPO and the RTO.
+    objective_sentences: Vec<String>,
     /// The cells of the table "If lost".
     loss_table: Vec<[String; 3]>,
     #[serde(flatten)]
@@ -74,6 +77,7 @@ pub(super) struct ConsoleView {
 pub(super) struct ShownView<'a> {
     #[serde(flatten)]
     view: &'a ConsoleView,
+    viewer: Viewer,
     members: Vec<MemberView>,
 }
 
@@ -115,6 +119,8 @@ struct MemberView {
     data_bytes: Option<u64>,
     log_bytes: Option<u64>,
     trouble: String,
+    /// Whether the node is taking a base backup. `None` if it does not answer, or if its release does not report that.
+    is_backing_up: Option<bool>,
     /// Records that the node does not have on its disk yet, and the age of the oldest one. `None` if the primary does not know.
     lag_records: Option<u64>,
     lag_ms: Option<u64>,
@@ -236,10 +242,10 @@ impl ClusterMonitor {
 }
 
 impl ConsoleView {
-    pub(super) fn shown_to(&self, visible: &VisibleCallers) -> ShownView<'_> {
+    pub(super) fn shown_to(&self, viewer: Viewer, visible: &VisibleCallers) -> ShownView<'_> {
         let mut members = self.members.clone();
         members.iter_mut().for_each(|member| member.callers.retain(|name, _| visible.contains(name)));
-        ShownView { view: self, members }
+        ShownView { view: self, viewer, members }
     }
 
     fn new(node: &Node, diagnoses: Vec<(String, Result<DiagnoseResponse, String>)>) -> Self {
@@ -261,17 +267,20 @@ impl ConsoleView {
         }
         members.sort_by_key(|m| m.id);
         let overview = ClusterOverview::of(&facts);
+        let tiles = Tiles::new(&facts, &overview);
         Self {
             node: own.node_id,
             time_us: facts.now_us,
             uses_tls: node.tls.is_some(),
             checks_users: node.checks_users,
             repository: best.archive.as_ref().map(|a| a.repository.clone()).filter(|r| !r.is_empty()),
-            loss: lead.map(|p| [p.primary_loss(), p.site_loss()].map(short)),
+            loss: lead.map(|_| [tiles.primary_loss.figure.clone(), tiles.site_loss.figure.clone()]),
             archive: lead.and_then(|p| p.archive.as_ref()).map(ArchiveView::new),
             link_objective_ms: lead.and_then(|p| p.links.as_ref()).map(|links| links.rpo_ms),
             standby_of: own.standby.as_ref().map(|s| s.repository.clone()),
             recoveries: recovery::collect(Vec::new(), diagnoses.iter().filter_map(|(_, d)| d.as_ref().ok())),
+            tiles,
+            objective_sentences: overview.objectives.sentences.clone(),
             loss_table: overview.loss_table.clone(),
             overview,
             members,
@@ -297,16 +306,6 @@ impl ArchiveView {
     }
 }
 
-fn short(loss: PotentialLoss) -> String {
-    match loss {
-        PotentialLoss::Nothing => "nothing".to_owned(),
-        PotentialLoss::Last { records, ms: None | Some(0) } => counted(records, "record"),
-        PotentialLoss::Last { ms: Some(ms), .. } => format!("the last {}", millis(ms)),
-        PotentialLoss::Everything(_) => "everything".to_owned(),
-        PotentialLoss::Unknown(_) => "unknown".to_owned(),
-    }
-}
-
 impl MemberView {
     fn new(m: &Member, diagnosis: Option<&DiagnoseResponse>, lead: Option<&PrimaryFacts>) -> Self {
         let peer = lead.and_then(|l| l.replicas.iter().find(|r| r.id == m.node_id));
@@ -326,6 +325,7 @@ impl MemberView {
             data_bytes: storage.map(|s| s.table_bytes.saturating_add(s.memtable_bytes)),
             log_bytes: storage.map(|s| s.log_bytes),
             trouble: status.map(|s| s.trouble.clone()).unwrap_or_default(),
+            is_backing_up: sample(metrics, "mainstay_backup_running").map(|running| running > 0.0),
             lag_records: peer.map(|p| p.lag_records),
             lag_ms: peer.and_then(|p| p.lag_ms),
             disk_free_bytes: sample(metrics, "mainstay_disk_free_bytes"),

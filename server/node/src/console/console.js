@@ -1,4 +1,5 @@
 // Shows the cluster, and keeps the page up to date.
+// @ts-nocheck: this file has no type annotations.
 
 const VIEW_INTERVAL = 2000;
 const TREND_INTERVAL = 5000;
@@ -6,14 +7,11 @@ const EVENTS_INTERVAL = 10000;
 const BACKUPS_INTERVAL = 60000;
 // A node that is frozen or cut off keeps its connections open, so only a timeout shows it.
 const VIEW_TIMEOUT = 5000;
-const READ_TIMEOUT = 30000;
-const EVENTS_SHOWN = 100;
 const CALLERS_SHOWN = 10;
 const BASES_SHOWN = 5;
 const KEYS_SHOWN = 20;
 const CHILDREN_SHOWN = 50;
 const TRAFFIC_SHOWN = 5;
-const NAME_BYTES_SHOWN = 256;
 const VALUE_BYTES_SHOWN = 65536;
 const MINUTE_US = 60e6;
 
@@ -23,9 +21,7 @@ const state = {
   points: [], step: 0, pointer: null,
   // The requests for the pages of keys up to the one that is shown, and the request for the next one.
   pages: [], nextPage: null,
-  // The bytes of the open folder, which the field for the prefix may show with escapes.
-  folder: new Uint8Array(),
-  traffic: null, showsAllTraffic: false, mayReadTraffic: true,
+  traffic: null, showsAllTraffic: false,
 };
 
 // Quotes an argument for a shell.
@@ -102,9 +98,13 @@ function showVerdict(view) {
   // Green would suggest that a single node or a standby survives a failure.
   $("verdict").className = level === "good" && !(view.bounded_loss ?? view).survives_node_failures ? "" : level;
   setText("survival", sentence.replace(/\.$/, "") + ".");
-  setMessage("state", [loss, ...view.repository_sentences, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence), view.upgrade ?? ""].join(" "));
-  const notes = view.findings.filter((finding) => finding.level === "note").map((note) => messageElement("li", note.text, "quiet"));
-  fill($("attention"), [...view.attention.map((text) => messageElement("li", text)), ...notes]);
+  const sentences = [loss, ...view.repository_sentences, ...view.zone_sentences, ...(view.links?.links ?? []).map((link) => link.sentence), view.upgrade ?? ""];
+  fill($("state"), sentences.map((text) => messageElement("span", `${text} `)));
+  const item = (finding, text, className) => identified([finding.kind, finding.node, finding.link].join(), messageElement("li", text, className));
+  // `attention` has a line for each warning, with its runbook.
+  const warnings = view.findings.filter((finding) => finding.level === "warning").map((finding, i) => item(finding, view.attention[i]));
+  const notes = view.findings.filter((finding) => finding.level === "note").map((finding) => item(finding, finding.text, "quiet"));
+  fill($("attention"), [...warnings, ...notes]);
   showName(view, level);
   setText("cluster", [`seen from node ${view.node}`, ...(details ? [details.replace(/\)\.?$/, "")] : [])].join(", "));
   $("next").hidden = !lacksPrimary;
@@ -134,32 +134,6 @@ function showNextStep({ members, mode }) {
   setMessage("promote-needs", $("last-resort").hidden ? "" : clusterNeeds());
 }
 
-// Shows what a failure would cost now, each figure beside its objective.
-function showFacts(view) {
-  const { archive, bounded_loss: bound, predicted_restore_ms: predicted } = view;
-  const [primary, all] = view.loss?.map((text) => text.replace(/^the /, "")) ?? ["unknown", "unknown"];
-  const fact = (id, text, isMissed) => {
-    setText(id, text);
-    $(id).className = isMissed ? "bad-text" : "";
-  };
-  // Only the primary reports the objectives, and only with a repository.
-  const objective = (name, ms) => {
-    if (ms) return `${name} objective: ${span(ms)}`;
-    return archive ? `no ${name} objective` : view.loss ? "no repository" : "";
-  };
-  fact("failures", view.survives_node_failures === null ? "–" : count(view.survives_node_failures, "node"));
-  fact("loss-primary", primary);
-  const limit = bound && (bound.max_lag_ms ? span(bound.max_lag_ms) : size(bound.max_lag_bytes));
-  setText("bound", limit ? `bound: ${limit}` : "of acknowledged writes");
-  fact("loss-all", all, view.rpo_met === false);
-  setText("rpo", objective("RPO", archive?.rpo_ms));
-  const unpredicted = archive && !archive.rto_ms ? "not measured" : view.loss && !archive ? "–" : "unknown";
-  // The prediction leaves out the fixed costs of a restore, so its milliseconds would mislead.
-  const prediction = predicted < 1000 ? "about 1 s" : duration(predicted);
-  fact("restore-time", predicted ? prediction : unpredicted, view.rto_met === false);
-  setText("rto", objective("RTO", archive?.rto_ms));
-}
-
 const isLoopback = (host) => /^(127\.[\d.]+|localhost|\[::1\])(:\d+)?$/.test(host);
 
 // Returns a link to the console of a member, or `null` if it has none that this browser could reach.
@@ -179,9 +153,9 @@ function showOffline(error) {
   fill($("others"), (view?.members ?? []).filter((m) => m.id !== view.node && m.role).map((m) =>
     consoleLink(m, `Open the console of node ${m.id}`) ??
     element("span", `Node ${m.id} (${m.addr}) serves its console ${m.console ? "only on its own machine" : "at an unknown address"}.`)));
-  $("offline").hidden = error.status === 401;
+  $("offline").hidden = false;
   document.body.classList.add("stale");
-  if (error.status !== 401) document.title = "(?) Mainstay";
+  document.title = "(?) Mainstay";
 }
 
 function lagCell({ role, lag_records: records, lag_ms: ms }) {
@@ -222,7 +196,7 @@ function showLinks({ links, link_objective_ms: objective }) {
   $("links-section").hidden = !links?.links.length;
   if (!links) return;
   setText("links-note", `of cluster ${links.name}${objective ? `; RPO objective: ${span(objective)}` : ""}`);
-  setRows("links", links.links.map(linkRow));
+  setRows("links", links.links.map((link) => identified(link.name, linkRow(link))));
 }
 
 function showLosses(table) {
@@ -231,13 +205,10 @@ function showLosses(table) {
 }
 
 function showNodes(members) {
-  setRows("nodes", members.map(nodeRow));
+  setRows("nodes", members.map((member) => identified(member.id, nodeRow(member))));
   const targets = members.filter((m) => m.role === "replica" && m.part === "voter").map((m) => `${m.id}`);
   $("switchover").hidden = !targets.length || !members.some((m) => m.role === "primary");
-  // An open list must not change while somebody chooses.
-  if (targets.join() !== [...$("target").options].map((o) => o.value).join()) {
-    $("target").replaceChildren(...targets.map((id) => Object.assign(element("option", `node ${id}`), { value: id })));
-  }
+  fill($("target"), targets.map((id) => identified(id, Object.assign(element("option", `node ${id}`), { value: id }))));
 }
 
 // Charts
@@ -402,8 +373,8 @@ function showCallers(view, before) {
   const busiest = [...rates].sort(([, a], [, b]) => share(b) - share(a)).slice(0, CALLERS_SHOWN);
   const number = (n, className = "") => element("td", Math.ceil(n).toLocaleString(), `number ${n ? className : ""}`);
   $("callers").hidden = !busiest.length;
-  setRows("callers", busiest.map(([name, used]) => row(cell(name), number(used.requests), cell(size(used.bytes), "number"),
-    number(used.delayed, "warning-text"), number(used.refused, "bad-text"))));
+  setRows("callers", busiest.map(([name, used]) => identified(name, row(cell(name), number(used.requests), cell(size(used.bytes), "number"),
+    number(used.delayed, "warning-text"), number(used.refused, "bad-text")))));
 }
 
 // Backups
@@ -433,7 +404,8 @@ function describeBackups(view, backups) {
   const nothing = ["none", "nothing can be restored"];
   if (!repository) return ["No repository is configured. Start the nodes with `--repository` to back up every write.", ...nothing];
   if (!backups.window_us) return [`There is no base backup in ${repository} yet.`, ...nothing];
-  const whole = gaps.length ? "" : ` The archive has no gaps since ${time(backups.gaps_since_us)}.`;
+  // A listing cannot prove that the objects are usable.
+  const whole = gaps.length || view.tiles.window_doubt ? "" : ` The archive has no gaps since ${time(backups.gaps_since_us)}.`;
   return [`${count(bases.length, "base backup")} in ${repository}.${backups.isOld ? " The repository is slow to answer, so this list may be old." : whole}`];
 }
 
@@ -443,8 +415,8 @@ function showBackups() {
   const range = restoreWindow();
   const [summary, length, since] = describeBackups(view, backups);
   setMessage("backups", summary);
-  setText("window", range ? duration((range[1] - range[0]) / 1000) : length);
-  setText("window-from", range ? `since ${time(range[0])}` : since);
+  const listed = range ? { figure: duration((range[1] - range[0]) / 1000), note: `since ${time(range[0])}` } : { figure: length, note: since };
+  showTile("window", view.tiles.window_doubt ?? { ...listed, tone: "plain" });
   setMessage("test-restore", testRestore(view.archive));
   $("test-restore").className = view.archive?.test_restore?.error ? "bad-text" : "";
   $("backup-actions").hidden = !view.archive && !range;
@@ -456,7 +428,7 @@ function showBackups() {
     element("li", `Gap: no restore is possible to a moment between ${time(g.from)} and ${time(g.to)}.`, "bad-text")));
   const names = (base) => Object.keys(points ?? {}).filter((name) => points[name] === base.id).map((name) => `restore point ${name}`);
   setRows("bases", bases.slice(state.showsAllBases ? 0 : -BASES_SHOWN).reverse().map((base) =>
-    row(cell(base.id, "", names(base).join(", ")), cell(time(base.ts)), cell(`${base.lsn}`, "number"), cell(size(base.bytes), "number"))));
+    identified(base.id, row(cell(base.id, "", names(base).join(", ")), cell(time(base.ts)), cell(`${base.lsn}`, "number"), cell(size(base.bytes), "number")))));
   $("all-bases").hidden = bases.length <= BASES_SHOWN;
   setText("all-bases", state.showsAllBases ? "Show fewer" : `Show all ${bases.length}`);
   drawArchive(range, bases, gaps);
@@ -465,7 +437,7 @@ function showBackups() {
 function showRecoveries({ recoveries }) {
   $("recoveries-section").hidden = !recoveries.length;
   setRows("recoveries", recoveries.toReversed().map((r) =>
-    row(cell(time(r.began_us)), messageElement("td", r.text, r.rpo.is_met === false || r.rto.is_met === false ? "bad-text" : ""))));
+    identified(r.began_us, row(cell(time(r.began_us)), messageElement("td", r.text, r.rpo.is_met === false || r.rto.is_met === false ? "bad-text" : "")))));
 }
 
 function localTime(us) {
@@ -521,28 +493,19 @@ function takeTurn(name) {
   return () => turns[name] === turn;
 }
 
-// Removes what was read as another user, or from another cluster.
-function forgetKeys() {
-  ["keys", "detail", "traffic"].forEach(takeTurn);
-  ["keys", "children", "history", "busiest", "slow"].forEach((id) => setRows(id, []));
-  ["value", "detail-title", "undo-text", "older-text", "path"].forEach((id) => setText(id, ""));
-  $("prefix").value = "";
-  Object.assign(state, { folder: new Uint8Array(), traffic: null, mayReadTraffic: true });
-  $("listing").hidden = $("folder").hidden = $("detail").hidden = $("traffic").hidden = true;
-}
-
-const shortName = (bytes) => readable(bytes.subarray(0, NAME_BYTES_SHOWN), { isCut: bytes.length > NAME_BYTES_SHOWN });
-const keyButton = (bytes) => button(shortName(bytes), "link bytes", () => showDetail({ bytes, isPrefix: false }));
-const folderButton = (bytes, text) => button(text, "link bytes", () => showFolder(bytes));
-const separator = () => new TextEncoder().encode($("separator").value);
+const keyButton = (bytes) => button(shortKeyText(bytes), "link key", () => showDetail({ bytes, isPrefix: false }));
+const folderButton = (bytes, text) => button(text, "link key", () => showFolder(bytes));
+// The label has another font, so that it cannot pass for a key.
+const allKeysButton = (label) => button(label, "link", () => showFolder(new Uint8Array()));
+const separator = () => parseKey($("separator").value);
 
 // Returns a button for each level of a prefix.
 function path(prefix) {
-  const [parts, mark] = [[folderButton(new Uint8Array(), "all keys")], separator()];
+  const [parts, mark] = [[allKeysButton("all keys")], separator()];
   for (let start = 0, end = 1; end <= prefix.length; end++) {
     const endsLevel = mark.length && end - start >= mark.length && mark.every((byte, i) => prefix[end - mark.length + i] === byte);
     if (!endsLevel && end < prefix.length) continue;
-    parts.push(element("span", "›", "quiet"), folderButton(prefix.slice(0, end), readable(prefix.slice(start, end))));
+    parts.push(element("span", "›", "quiet"), folderButton(prefix.slice(0, end), keyText(prefix.slice(start, end))));
     start = end;
   }
   return parts;
@@ -550,7 +513,7 @@ function path(prefix) {
 
 function childRow(child, prefix, total) {
   const bytes = bytesOf(child, "name");
-  const name = cell(child.is_prefix ? folderButton(bytes, `${shortName(bytes.slice(prefix.length))}…`) : keyButton(bytes));
+  const name = cell(child.is_prefix ? folderButton(bytes, `${shortKeyText(bytes.slice(prefix.length))}…`) : keyButton(bytes));
   name.append(Object.assign(element("meter"), { max: total || 1, value: child.stored_bytes }));
   const live = (text) => cell(child.counted ? text : `at least ${text}`, "number");
   return row(name, cell(size(child.stored_bytes), "number"), live(size(child.live_bytes)), live(child.live_keys.toLocaleString()));
@@ -573,8 +536,7 @@ function describeFolder(usage) {
 async function showFolder(prefix) {
   const isNewest = takeTurn("keys");
   const query = `prefix=${encode(prefix)}&separator=${encode(separator())}&limit=${CHILDREN_SHOWN}&stale=${!state.view.loss}`;
-  state.folder = prefix;
-  $("prefix").value = readable(prefix);
+  $("prefix").value = keyText(prefix);
   const usage = await request(`v1/usage?${query}`, { raw: true }).catch((error) => ({ error, children: [] }));
   if (!isNewest()) return;
   $("path").replaceChildren(...path(prefix));
@@ -615,15 +577,15 @@ async function showValue(key, isNewest) {
   const isCut = value.length > VALUE_BYTES_SHOWN;
   const expiry = entry.expiry_us ? `, expires at ${time(entry.expiry_us)}` : "";
   setText("value-note", `Version ${entry.version}, ${size(value.length)}${expiry}.${isCut ? ` The first ${size(VALUE_BYTES_SHOWN)} are shown.` : ""}${page.note}`);
-  setText("value", readable(value.subarray(0, VALUE_BYTES_SHOWN), { isCut, keepsLines: true }));
+  setText("value", valueText(value.subarray(0, VALUE_BYTES_SHOWN), { isCut, keepsLines: true }));
   $("value").hidden = !value.length;
 }
 
 // Shows the value and the history of a key, or the changes of all keys with a prefix.
 function showDetail(keys) {
   const isNewest = takeTurn("detail");
-  const name = readable(keys.bytes);
-  setText("detail-title", keys.isPrefix ? `Changes of ${name ? `keys that start with ${name}` : "all keys"}` : name);
+  const lead = !keys.isPrefix ? "" : keys.bytes.length ? "Changes of keys that start with " : "Changes of all keys";
+  fill($("detail-title"), [document.createTextNode(lead), element("span", keyText(keys.bytes), "key")]);
   setText("value-note", "");
   setText("value", "");
   setRows("history", []);
@@ -642,22 +604,24 @@ const caller = ({ user, address }) => visible("", [user, address].filter(Boolean
 
 function busyRow(key) {
   const bytes = bytesOf(key, "name");
-  const name = key.is_prefix ? folderButton(bytes, bytes.length ? `${readable(bytes)}…` : key.is_rest ? "other keys" : "any key") : keyButton(bytes);
+  const folder = bytes.length ? folderButton(bytes, `${keyText(bytes)}…`) : allKeysButton(key.is_rest ? "other keys" : "any key");
+  const name = key.is_prefix ? folder : keyButton(bytes);
   const number = (n) => cell(n.toLocaleString([], { maximumFractionDigits: n < 10 ? 1 : 0 }), "number");
   const callers = element("td");
   callers.append(...key.callers.map((c, i) => element("span", caller(c), i ? "quiet" : "")));
-  return row(cell(name), number(key.reads_per_second), number(key.writes_per_second), cell(size(key.bytes_per_second), "number"), callers);
+  const load = [number(key.reads_per_second), number(key.writes_per_second), cell(size(key.bytes_per_second), "number")];
+  return identified(`${key.is_prefix} ${encode(bytes)}`, row(cell(name), ...load, callers));
 }
 
 function slowRow(r) {
   const [key, end] = [bytesOf(r, "key"), ("end" in r || "end_base64" in r) && bytesOf(r, "end")];
   const isPrefix = end && key.length && end.length === key.length && end.every((byte, i) => byte === key[i] + (i === key.length - 1));
-  const range = !end ? readable(key) : isPrefix ? `${readable(key)}…` : end.length ? `${readable(key)} to ${readable(end)}`
-    : key.length ? `from ${readable(key)}` : "all keys";
-  const what = cell(element("span", `${visible("", r.operation)} ${range}${r.more_keys ? ` and ${r.more_keys} more` : ""}`, "bytes"));
+  const range = !end ? keyText(key) : isPrefix ? `${keyText(key)}…` : end.length ? `${keyText(key)} to ${keyText(end)}`
+    : key.length ? `from ${keyText(key)}` : "all keys";
+  const what = cell(element("span", `${visible("", r.operation)} ${range}${r.more_keys ? ` and ${r.more_keys} more` : ""}`, "key"));
   if (r.error) what.append(element("span", visible("", r.error), "bad-text"));
-  return row(what, cell(duration(r.duration_us / 1000), "number"), cell(r.returned.toLocaleString(), "number"),
-    cell(r.skipped.toLocaleString(), "number"), cell(caller(r)), cell(`${time(r.time_us)} on node ${r.node}`));
+  return identified(`${r.node} ${r.time_us}`, row(what, cell(duration(r.duration_us / 1000), "number"), cell(r.returned.toLocaleString(), "number"),
+    cell(r.skipped.toLocaleString(), "number"), cell(caller(r)), cell(`${time(r.time_us)} on node ${r.node}`)));
 }
 
 function showTraffic() {
@@ -676,12 +640,12 @@ function showTraffic() {
 }
 
 async function updateTraffic() {
-  if (!state.mayReadTraffic) return;
+  // Each refusal would be an entry in the audit log.
+  if (!state.view?.viewer.may.read_all_keys) return;
   const isNewest = takeTurn("traffic");
   const traffic = await request(`v1/traffic?separator=${encode(separator())}`, { raw: true }).catch((error) => ({ error }));
-  if (!isNewest()) return;
-  // Each refusal would be an entry in the audit log.
-  state.mayReadTraffic = traffic.error?.status !== 403;
+  // If the node does not answer, the lists stay, and `update` says so.
+  if (!isNewest() || (traffic.error && !(traffic.error instanceof Refused))) return;
   state.traffic = traffic.error ? null : traffic;
   showTraffic();
 }
@@ -702,7 +666,7 @@ $("all-traffic").onclick = () => {
   state.showsAllTraffic = !state.showsAllTraffic;
   showTraffic();
 };
-const prefix = () => ($("prefix").value === readable(state.folder) ? state.folder : new TextEncoder().encode($("prefix").value));
+const prefix = () => parseKey($("prefix").value);
 $("find").onsubmit = (event) => {
   event.preventDefault();
   showFolder(prefix());
@@ -721,27 +685,25 @@ $("list-changes").onclick = () => {
 
 // Updates
 
-async function update() {
-  let view;
-  try {
-    view = await request("v1/cluster", { timeout: VIEW_TIMEOUT });
-  } catch (e) {
-    return showOffline(e);
-  }
-  const before = state.view;
-  const wasOffline = !$("offline").hidden;
-  state.view = view;
-  // Another cluster may have got this address.
-  if (before?.cluster && before.cluster !== view.cluster) {
-    state.points = [];
-    forgetKeys();
-  }
-  state.answered = Date.now();
-  $("verdict").hidden = $("content").hidden = $("sections").hidden = false;
-  $("offline").hidden = $("login").hidden = true;
+// Removes what was read as another user, or from another cluster.
+function forgetCluster() {
+  ["events", "backups", "keys", "detail", "traffic"].forEach(takeTurn);
+  Object.assign(state, { view: null, roles: "", events: [], backups: null, points: [], traffic: null });
+  document.querySelectorAll("tbody, code[id], #path, #value, #detail-title, #attention, #state, #name, #cluster").forEach((e) => e.replaceChildren());
+  ["content", "sections", "offline", "next", "command", "listing", "folder", "detail", "traffic", "callers"].forEach((id) => { $(id).hidden = true; });
+  $("prefix").value = $("verdict").className = "";
+  setText("survival", "Asking the nodes…");
   document.body.classList.remove("stale");
+  document.title = "Mainstay";
+}
+
+function showView(view, before) {
+  $("verdict").hidden = $("content").hidden = $("sections").hidden = false;
+  $("offline").hidden = true;
+  document.body.classList.remove("stale");
+  showViewer(view);
   showVerdict(view);
-  showFacts(view);
+  showTiles(view);
   showLosses(view.loss_table);
   showNodes(view.members);
   showLinks(view);
@@ -749,21 +711,48 @@ async function update() {
   showBackups();
   showRecoveries(view);
   showCharts();
+  showControls();
+}
+
+async function update() {
+  let view;
+  try {
+    view = await request("v1/cluster", { timeout: VIEW_TIMEOUT });
+  } catch (e) {
+    if (e.status === 403) lock(`The node does not show the cluster: ${e.message}.`);
+    else if (!(e instanceof SignedOut)) showOffline(e);
+    return;
+  }
+  // Another cluster may have got this address, and an administrator may have changed the role.
+  const isOtherCluster = state.view?.cluster && state.view.cluster !== view.cluster;
+  const isOtherViewer = state.view && JSON.stringify(state.view.viewer) !== JSON.stringify(view.viewer);
+  if (isOtherCluster || isOtherViewer) forgetCluster();
+  const before = state.view;
+  const isFresh = !before || !$("offline").hidden;
+  state.view = view;
+  state.answered = Date.now();
+  showView(view, before);
   const roles = view.members.map((m) => m.role).join();
-  if (roles !== state.roles) updateEvents();
+  if (isFresh || roles !== state.roles) updateEvents();
   state.roles = roles;
-  if (wasOffline) updateTrend("1h");
-  const hasNewBase = before && view.archive?.newest_base_us !== before.archive?.newest_base_us;
-  if (wasOffline || hasNewBase) updateBackups();
+  if (isFresh) {
+    updateTrend("1h");
+    updateTraffic();
+  }
+  if (isFresh || view.archive?.newest_base_us !== before.archive?.newest_base_us) updateBackups();
 }
 
 // These keep what they show if the node does not answer. `update` says so.
-const updateEvents = () => request("v1/events").then(showEvents, () => {});
+async function updateEvents() {
+  const isNewest = takeTurn("events");
+  const events = await request("v1/events").catch(() => null);
+  if (events && isNewest() && state.view) showEvents(events, state.view);
+}
 const updateTrend = (since) => request(`v1/trend?since=${since}`).then(showTrend, () => {});
 async function updateBackups() {
   const isNewest = takeTurn("backups");
   const backups = await request("v1/backups").catch((e) => {
-    if (!(e instanceof Refused) || e.status === 401) return state.backups;
+    if (!(e instanceof Refused)) return state.backups;
     // The node is still listing the repository.
     return e.status === 503 && state.backups?.window_us ? { ...state.backups, isOld: true } : { error: e.message };
   });
@@ -771,13 +760,18 @@ async function updateBackups() {
   state.backups = backups;
   showBackups();
 }
-const updateAll = () => Promise.all([update(), updateTrend("1h"), updateEvents(), updateBackups(), updateTraffic()]);
+
+function updateAll() {
+  if (session.isLocked) return;
+  // The first view asks for the rest, so that a missing token is refused only once.
+  return state.view ? Promise.all([update(), updateTrend("1h"), updateEvents(), updateBackups(), updateTraffic()]) : update();
+}
 
 function repeat(work, interval) {
   const next = async () => {
     try {
       // Each request without a valid token would be an entry in the audit log.
-      if (!document.hidden && $("login").hidden) await work();
+      if (!document.hidden && !session.isLocked) await work();
     } finally {
       setTimeout(next, interval);
     }
@@ -785,6 +779,7 @@ function repeat(work, interval) {
   setTimeout(next, interval);
 }
 
+showViewer();
 updateAll();
 repeat(update, VIEW_INTERVAL);
 repeat(() => updateTrend("30s"), TREND_INTERVAL);

@@ -1,4 +1,5 @@
 // The history of keys, and the commands that undo changes.
+// @ts-nocheck: this file has no type annotations.
 
 // The lengths of the list. The last one is the most that /v1/history returns.
 const CHANGES_SHOWN = [50, 250, 1000];
@@ -79,7 +80,7 @@ function changeRow(list, change) {
     what.append(element("span", "deleted", "bad-text"));
   } else {
     const value = bytesOf(change, "value");
-    what.append(value.length ? element("span", readable(value, { isCut: value.length < change.value_bytes }), "bytes") : element("span", "empty value", "quiet"));
+    what.append(value.length ? element("span", valueText(value, { isCut: value.length < change.value_bytes }), "bytes") : element("span", "empty value", "quiet"));
   }
   const actions = element("td");
   if (canUndo(change, list)) {

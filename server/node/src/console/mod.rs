@@ -7,6 +7,7 @@ mod backups;
 mod cluster;
 mod health;
 mod trend;
+mod viewer;
 
 use std::sync::{Arc, OnceLock};
 
@@ -29,18 +30,22 @@ use crate::protocols::http::same_site::{has_foreign_name, only_console};
 use crate::service::{Code, Failure, RetryClass};
 use cluster::ClusterMonitor;
 use mainstay_status::events::{MergedEvent, merge};
+use mainstay_status::tiles::Tile;
 pub(crate) use trend::TrendHistory;
+use viewer::Viewer;
 
 /// What the page may load. Nobody may show it in a frame, to trick an administrator into clicking.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The script of the page. It is one response, so that a browser never combines the parts of two releases.
-/// The files share one scope, and the first one turns on strict mode for all.
+/// The files share one scope.
 const SCRIPT: &str = concat!(
+    "\"use strict\";\n",
     include_str!("dom.js"),
     include_str!("bytes.js"),
     include_str!("session.js"),
+    include_str!("tiles.js"),
     include_str!("events.js"),
     include_str!("actions.js"),
     include_str!("console.js"),
@@ -121,8 +126,12 @@ fn json(body: &impl Serialize) -> Response {
     }
 }
 
-async fn cluster(State(cluster): State<Arc<ClusterMonitor>>, Extension(caller): Extension<Caller>) -> Response {
-    json(&cluster.view().await.shown_to(&caller.visible_callers()))
+async fn cluster(
+    State(cluster): State<Arc<ClusterMonitor>>,
+    Extension(caller): Extension<Caller>,
+) -> Result<Response, Failure> {
+    let view = cluster.view().await;
+    Ok(json(&view.shown_to(Viewer::of(&caller)?, &caller.visible_callers())))
 }
 
 /// Returns the load and the lag of the cluster, by default for the last hour.
@@ -147,6 +156,7 @@ async fn events(
         events: Vec<MergedEvent>,
         /// Client addresses of the nodes that do not answer.
         missing: Vec<String>,
+        last_failover: Tile,
     }
     let since = QueryParameters::new(&uri, &["since"])?.moment("since")?;
     let since = since.unwrap_or_else(|| cluster.node.host.now_us().saturating_sub(DAY_US));
@@ -159,7 +169,9 @@ async fn events(
             Err(_) => missing.push(addr),
         }
     }
-    Ok(json(&Events { events: merge(all), missing }))
+    let events = merge(all);
+    let last_failover = Tile::last_failover(&events, missing.is_empty(), cluster.node.host.now_us());
+    Ok(json(&Events { events, missing, last_failover }))
 }
 
 /// Returns the busiest keys and the slow requests of all nodes. They contain keys, so no other request may share the result.

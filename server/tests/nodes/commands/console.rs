@@ -168,9 +168,7 @@ async fn the_console_offers_commands_that_undo_changes_in_a_browser() {
     node.start();
     let client = Client::builder().endpoints([&node.client]).token(TOKEN).token_without_tls().connect().unwrap();
     browser.open(&format!("http://{}/", http(&node)));
-    until("the form", async || browser.value("!$('login').hidden"), |is_shown| *is_shown == true).await;
-    browser.value(&format!("$('token').value = '{TOKEN}'"));
-    browser.click("#login button");
+    browser.sign_in(TOKEN).await;
     browser.until_text("#backups", "1 base backup").await;
 
     let variables = [("MAINSTAY_TOKEN", TOKEN), ("MAINSTAY_TOKEN_WITHOUT_TLS", "true")];
@@ -189,9 +187,9 @@ fn check_texts(browser: &Browser) {
 }
 
 async fn check_backups(browser: &Browser, scratch: &Scratch) {
-    browser.until_text("#rpo", "RPO objective: 10 min").await;
-    browser.until_text("#rto", "RTO objective: 1 h").await;
-    browser.click("#backup");
+    browser.until_text("#loss-all-note", "RPO of 10 min: met").await;
+    browser.until_text("#recovery-note", "RTO of 60 min").await;
+    browser.click_when_enabled("#backup").await;
     let result = browser.until_text("#result", "The backup contains all writes up to LSN").await;
     browser.until_text("#backups", &scratch.bucket()).await;
     let lsn = result.rsplit(' ').next().unwrap().trim_end_matches('.');
@@ -263,7 +261,13 @@ async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
     browser.until_text("#writes-chart .failover", &format!("node {to}")).await;
     browser.until_text("#lag-chart svg", " ms").await;
     assert_ne!(browser.value("document.querySelectorAll('#lag-chart polyline').length"), 0);
+    // Only that node has this event.
+    let promotion = format!("node {to} is the primary now");
+    browser.until_text("#events", &promotion).await;
+    browser.until_text("#events-note", &format!("node {old} (")).await;
     cluster.node(to).kill();
+    browser.until_text("#events-note", &format!("node {to} (")).await;
+    assert!(browser.value("$('events').textContent").as_str().unwrap().contains(&promotion));
     browser.until_text("#survival", "There is no primary now").await;
     assert_eq!(browser.value("document.querySelector('#verdict').className"), "bad");
     browser.until_text("#next-step", &format!("Start node {}", old.min(to))).await;

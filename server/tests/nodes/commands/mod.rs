@@ -5,6 +5,7 @@ mod balancers;
 pub(crate) mod causes;
 mod cli;
 mod console;
+mod console_page;
 mod debug;
 mod deploy;
 mod doctor;

@@ -335,14 +335,8 @@ async fn the_console_browses_folders_and_names_the_causes_in_a_browser() {
     load.add("batch", 1_000, work).await;
     let monitor = add_user(&cluster, "monitor", "monitor", &[]).await;
     let primary = admin.status_all().await.into_iter().find_map(|(_, status)| status.ok()).unwrap().primary_id;
-    let log_in = async |token: &str| {
-        browser.open(&format!("http://{}/", cluster.nodes.iter().find(|node| node.id != primary).unwrap().http));
-        until("the form", async || browser.value("!$('login').hidden"), |is_shown| *is_shown == true).await;
-        browser.value(&format!("$('token').value = '{token}'"));
-        browser.click("#login button");
-        browser.until_text("#nodes tbody", "primary").await;
-    };
-    log_in(ADMIN).await;
+    browser.open(&format!("http://{}/", cluster.nodes.iter().find(|node| node.id != primary).unwrap().http));
+    browser.sign_in(ADMIN).await;
     let busiest = browser.until_text("#busiest tbody", "jobs/<b>\\u{1b}[2J</b>").await;
     assert!(busiest.contains("batch at 127.0.0.1:"), "{busiest}");
     browser.until_text("#all-traffic", "Show all").await;
@@ -372,10 +366,8 @@ async fn the_console_browses_folders_and_names_the_causes_in_a_browser() {
     browser.until_text("#children tbody", "4.0 MiB").await;
     assert_eq!(browser.value("document.querySelectorAll('.browser b').length"), 0);
 
-    browser.value("sessionStorage.clear()");
-    log_in(&monitor).await;
-    until("the refusal", async || browser.value("state.mayReadTraffic"), |may| *may == false).await;
-    browser.click("#browse");
-    browser.until_text("#folder-note", "does not allow").await;
+    browser.click("#sign-out");
+    browser.sign_in(&monitor).await;
+    browser.until_text("#viewer", "with the role monitor").await;
     assert_eq!(browser.value("$('traffic').hidden && !document.body.textContent.includes('jobs/')"), true);
 }
