@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Times the runbook all-nodes-lost for three nodes, with --instant, and for one node. Needs Bash 5, mainstay in PATH, and the ports 7410 to 7432.
+# Times the runbook all-nodes-lost for three nodes, with --instant, and for one node, and prints the predictions.
+# Needs Bash 5, mainstay in PATH, and the ports 7410 to 7432.
 # Usage: benches/all-nodes-lost.sh MIB [ROUNDS]
 set -euo pipefail
 mib=${1:?give the size of the data in MiB, such as 1024}
@@ -44,14 +45,26 @@ recover() {
   for id in 2 3; do retry mainstay get first --stale --endpoints "127.0.0.1:74${id}0" --timeout 1s; done
   for id in 1 2 3; do retry test ! -e "data/$id/tables/REMOTE"; done
   echo "$*: restored after $restored, first write after $written, on all three nodes after $(elapsed)"
+  [ "$*" != together ] || predict "$1"
   stop
 }
 
-serve 1
+# predict together|alone: prints what `status` predicts for the running cluster, once that has measured its backups.
+predict() {
+  local status='mainstay status -o json --endpoints 127.0.0.1:7410'
+  retry sh -c "$status | grep -E '\"predicted_restore_ms\": *[0-9]'"
+  echo "$1: predicted $(tr -dc 0-9 <last) ms"
+}
+
+serve 1 --set recovery.rto=1h
 retry mainstay put ready 1
 head -c $((mib * 768))K /dev/urandom | base64 -w 1024 | awk '{ printf "{\"key\":\"k%09d\",\"value\":\"%s\"}\n", NR, $0 }' | mainstay import -
 mainstay backup create --timeout 1h
 mainstay put ready 2 --ack archived --timeout 1h
+# A new process measures the backups as they are now.
+stop
+serve 1 --set recovery.rto=1h
+predict alone
 stop
 mv bucket original
 for _ in $(seq "$rounds"); do recover together; recover together --instant; recover alone; done

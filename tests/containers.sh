@@ -116,7 +116,7 @@ eval "$(example compose.yaml 'docker compose .* up') node1 node2 node3" >/dev/nu
 eventually eval "$(example compose.yaml 'docker compose .* exec')"
 for n in 1 2 3; do http $n / | grep '<title>' >/dev/null; done
 eventually meets_objectives 1
-compose exec node1 mainstay report audit --since 1h >/dev/null
+eventually compose exec node1 mainstay report audit --since 1h
 compose exec node1 test -s audit/report.html
 ok "the compose file ends in three consoles, with objectives that are met and a report"
 

@@ -163,7 +163,9 @@ paste $LOST 'user confirm'
 is_served db1 db2 db3
 paste $LOST until
 has_old_mode
-operator 'mainstay report audit'
+# The restore had no --failed-at, so the verdict may be unknown.
+# shellcheck disable=SC2016
+operator 'mainstay report audit || [ $? = 3 ]'
 has_three_voters
 
 step "all nodes are lost, and the operator follows the runbook of the previous release"

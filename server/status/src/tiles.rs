@@ -148,8 +148,7 @@ fn recovery(primary: &PrimaryFacts, is_met: Option<bool>) -> Tile {
     let figure = match (loss, objectives::rto(loss, archive).1) {
         (PotentialLoss::Everything(_), _) => IMPOSSIBLE.to_owned(),
         (_, None) => UNKNOWN.to_owned(),
-        // The milliseconds of a prediction would mislead.
-        (_, Some(ms)) => format!("about {}", size::millis(ms.max(1000))),
+        (_, Some(ms)) => crate::prediction::about(ms),
     };
     Tile::with_objective(figure, "RTO", archive.rto_ms, is_met)
 }

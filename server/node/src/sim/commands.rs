@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -284,6 +285,31 @@ impl World {
             None => {}
         }
         verified
+    }
+
+    /// Makes a report from the repository alone, as it is at this moment.
+    async fn stored_report(self: &Arc<Self>, url: &str, time_us: Range<u64>, ends_now: bool) -> Option<PeriodReport> {
+        let repository = self.frozen(url, env(&new_disk()));
+        let created_us = repository.verify_owner(None).await.ok()?.created_us;
+        let request = PeriodRequest { from_us: time_us.start, to_us: time_us.end, ends_now, created_us };
+        Some(PeriodReport::collect(request, &repository, &[]).await.ok()?.0)
+    }
+
+    /// Checks that no period has lost its proof, and notes the period since a time if the repository alone proves it now.
+    pub(super) async fn check_stored_verdicts(self: &Arc<Self>, url: &str, from_us: u64) {
+        let proved = self.ledger.lock().proved.clone();
+        for (_, time_us) in proved.into_iter().filter(|(known, _)| known == url && !self.ledger.lock().is_damaged) {
+            let period = self.stored_report(url, time_us, false).await.unwrap();
+            let (until, reasons) = (utc_seconds(period.to_us), [&period.rpo.reasons, &period.rto.reasons]);
+            assert!(
+                period.is_met().is_some(),
+                "report: the time until {until} was met, and is unknown now: {reasons:?}"
+            );
+        }
+        let period = self.stored_report(url, from_us..now_us(), true).await;
+        if let Some(period) = period.filter(|period| period.is_met() == Some(true)) {
+            self.ledger.lock().proved.push((url.to_owned(), period.from_us..period.to_us));
+        }
     }
 
     /// Makes the report from a time until now.

@@ -31,8 +31,9 @@ pub(super) struct Write {
     committed_us: Option<u64>,
     /// Whether another process has led before it was archived. That one does not know when it was acknowledged.
     is_inherited: bool,
-    /// Whether a failover has lost it before its commit.
+    /// Whether a failover has lost it before its commit, and when the epoch of that failover began.
     is_truncated: bool,
+    truncated_us: u64,
     /// When a node had first confirmed it as archived, or a successor had archived without it.
     settled_us: Option<u64>,
     /// The repositories that must have it, and why.
@@ -90,6 +91,10 @@ pub(super) struct Ledger {
     pub(super) unrestorable_us: Vec<Range<u64>>,
     /// When a running cluster was last replaced after it had been unable to reach the repository for longer than the RTO.
     pub(super) out_of_reach_us: Option<u64>,
+    /// The periods that the records in a repository alone have shown as met.
+    pub(super) proved: Vec<(String, Range<u64>)>,
+    /// When a disk was last lost.
+    pub(super) lost_disk_us: Option<u64>,
     /// Whether a bucket has lost objects.
     pub(super) is_damaged: bool,
 }
@@ -127,6 +132,9 @@ impl Ledger {
                 write.committed_us = Some(now_us());
             } else if write.at.epoch < applied.epoch {
                 (write.is_truncated, write.settled_us) = (true, Some(now_us()));
+                let next = store.tree().epoch_history().into_iter().find(|(epoch, _)| *epoch > write.at.epoch);
+                let began = next.and_then(|(_, lsn)| store.tree().epoch_start_after(lsn.prev()));
+                write.truncated_us = began.map_or(0, |(_, ts)| ts.0);
             }
         }
     }
@@ -218,7 +226,10 @@ impl Ledger {
                 .filter_map(|write| write.acknowledged_us);
             times.any(|us| us + rpo_us + SLACK_US < outage.time_us.start)
         });
-        late.chain(lossy.map(|outage| outage.time_us.start..outage.began_us)).collect()
+        let truncated = self.writes.iter().filter(|write| write.is_of_owner && write.is_truncated);
+        let truncated =
+            truncated.filter_map(|write| Some(write.acknowledged_us? + rpo_us + SLACK_US..write.truncated_us));
+        late.chain(truncated).chain(lossy.map(|outage| outage.time_us.start..outage.began_us)).collect()
     }
 
     /// Checks both verdicts of a report.

@@ -162,6 +162,7 @@ impl World {
         let period = self.report(url, nodes, since_us).await;
         self.until_healthy(nodes).await;
         self.check_status(nodes).await;
+        self.check_stored_verdicts(url, since_us).await;
         for url in [url].into_iter().chain(&config.copy) {
             self.check_restore(url).await;
             self.verify(url).await;
@@ -199,8 +200,11 @@ impl World {
         // A cluster that was cut off cannot know whether others could have restored meanwhile.
         let was_cut_off = self.ledger.lock().out_of_reach_us >= Some(since_us)
             && period.rto.reasons.iter().all(|reason| reason.contains("out of reach"));
+        // A primary that has crashed cannot say which of its lost writes it had acknowledged.
+        let has_lost_tail = period.rpo.reasons.iter().all(|reason| reason.contains("that a failover has lost"))
+            && (self.ledger.lock().has_losses() || self.ledger.lock().lost_disk_us >= Some(since_us));
         for (name, outcome, is_excused) in
-            [("RPO", period.rpo, false), ("RTO", period.rto, is_unmeasured || was_cut_off)]
+            [("RPO", period.rpo, has_lost_tail), ("RTO", period.rto, is_unmeasured || was_cut_off)]
         {
             assert!(
                 outcome.is_met.is_some() || is_open || has_gap || is_excused,

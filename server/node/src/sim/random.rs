@@ -50,6 +50,7 @@ pub(super) async fn story(w: &Arc<World>) {
         if is_calm {
             w.until_evidence(&story.nodes).await;
         }
+        w.check_stored_verdicts(&story.url, story.recent_us).await;
         (story.recent_us, story.evidence_us) = (now_us(), now_us());
         story.set_mode(&MODES).await;
         story.work().await;

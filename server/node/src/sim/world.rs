@@ -350,6 +350,7 @@ impl World {
 
     /// Ends the processes, and gives the machines empty disks.
     pub(super) fn lose_disks(&self, nodes: &[u64]) {
+        self.ledger.lock().lost_disk_us = Some(now_us());
         self.tell(format!("{nodes:?} lose their disks"));
         nodes.iter().for_each(|n| self.replace_disk(*n, new_disk()));
     }

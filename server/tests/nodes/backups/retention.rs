@@ -114,14 +114,16 @@ async fn no_command_takes_a_repository_for_that_of_another_cluster() {
         for args in [&["backup", "list"][..], &["backup", "verify"], &["report", &dir]] {
             for (node, warns) in [(&*clone, true), (&production, false)] {
                 let out = run(node, args);
+                // Without an objective, the verdict of a report is unknown.
+                let code = if args[0] == "report" { 3 } else { 0 };
                 assert!(
-                    out.status.success() && String::from_utf8_lossy(&out.stderr).contains(says) == warns,
+                    out.status.code() == Some(code) && String::from_utf8_lossy(&out.stderr).contains(says) == warns,
                     "{args:?}: {out:?}"
                 );
             }
         }
     }
-    let report = json(&["report", &dir, "--repository", &url, "--endpoints", &staging.client], &[0]);
+    let report = json(&["report", &dir, "--repository", &url, "--endpoints", &staging.client], &[3]);
     assert_eq!([&report["nodes"], &report["recoveries"]], [&serde_json::json!([]); 2]);
     // This is how the repository looks from a machine that mounts it at another path.
     let mounted = format!("file://{}", scratch.join("mounted").display());

@@ -17,7 +17,16 @@ fn node(scratch: &Scratch, id: u64, url: &str, rpo: &str) -> TestNode {
 
 fn report(scratch: &Scratch, url: &str, node: &TestNode, period: &[&str]) -> Value {
     let dir = scratch.join("report").display().to_string();
-    json(&[&["report", &dir, "--repository", url, "--endpoints", &node.client], period].concat(), &[0, 4])
+    let args = ["report", &dir, "-o", "json", "--repository", url, "--endpoints", &node.client];
+    let out = mainstay(&[&args, period].concat());
+    let report: Value = serde_json::from_slice(&out.stdout).unwrap_or_else(|e| panic!("{e}: {out:?}"));
+    let code = match report["verdict"].as_str() {
+        Some("met") => 0,
+        Some("missed") => 4,
+        _ => 3,
+    };
+    assert_eq!(out.status.code(), Some(code), "{report:#}");
+    report
 }
 
 fn status(node: &TestNode) -> Value {
@@ -43,7 +52,7 @@ async fn restarts_and_crashes_leave_a_good_period_met_and_silence_unknown() {
         put(&node, "first");
         until("a prediction", async || status(&node), |status| status["rto_met"] == true).await;
         let headline = report(&scratch, &url, &node, &[])["headline"].to_string();
-        assert!(headline.contains("the archive shares a disk with the data"), "{headline}");
+        assert!(headline.contains("The archive shares a disk with the data"), "{headline}");
         put(&node, "last");
         stop(&mut node);
     }
@@ -52,7 +61,7 @@ async fn restarts_and_crashes_leave_a_good_period_met_and_silence_unknown() {
     assert!(first["backups"]["data_bytes"].is_u64() && first["audited_us"].is_u64() && first["backups"]["keep"] == "");
     let headline = first["headline"].to_string();
     assert!(
-        ["(when the backups began)", "the RPO and the RTO were met", "may share a disk"]
+        ["(when the backups began)", "(RTO) were met", "may share a disk", "no second repository"]
             .iter()
             .all(|part| headline.contains(part)),
         "{headline}"
@@ -67,8 +76,9 @@ async fn restarts_and_crashes_leave_a_good_period_met_and_silence_unknown() {
         silent["rpo"]
     );
     let dir = scratch.join("report").display().to_string();
-    let text = succeed(&["report", &dir, "--until", "now", "--repository", &url, "--endpoints", &node.client]);
-    assert!(text.contains("The exit code is 0 for both") && text.contains("of the requested"), "{text}");
+    let out = mainstay(&["report", &dir, "--until", "now", "--repository", &url, "--endpoints", &node.client]);
+    let text = String::from_utf8_lossy(&out.stdout);
+    assert!(text.contains("it is not known whether") && text.contains("of the requested"), "{text}");
     let page = std::fs::read_to_string(scratch.join("report/report.html")).unwrap();
     assert!(page.contains("<p class=\"warning\">This report covers only"), "{page}");
 }
@@ -197,5 +207,5 @@ async fn the_headline_mentions_a_recovery_and_an_open_split() {
     old.signal(Signal::CONT);
     old.attention(&["another cluster"]).await;
     succeed(&["put", "third", "1", "--endpoints", &old.client]);
-    until("the split", headline, |text| text.contains("a split brain is still open")).await;
+    until("the split", headline, |text| text.contains("A split brain is still open")).await;
 }

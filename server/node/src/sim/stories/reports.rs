@@ -7,7 +7,7 @@ use crate::service::Ack::{Committed, Local};
 use crate::sim::bucket::FIRST;
 use crate::sim::commands::{LATEST, RestoreArgs, sees_other_cluster};
 use crate::sim::procedures::RTO;
-use crate::sim::world::EAST;
+use crate::sim::world::{EAST, now_us};
 use crate::sim::{ms, play, play_seeds, secs};
 
 #[test]
@@ -202,4 +202,88 @@ fn a_write_that_a_failover_loses_was_exposed_until_that_failover() {
             assert_eq!(w.check(&nodes, 0).await.rpo.is_met, Some(outage < secs(30)), "{outage:?} {stops}");
         });
     }
+}
+
+#[test]
+fn a_long_failover_is_met_only_if_the_crashed_primary_shows_that_it_has_lost_no_write() {
+    for (writes, returns, is_met) in
+        [(true, true, None), (true, false, None), (false, false, None), (false, true, Some(true))]
+    {
+        play(async |w| {
+            let nodes = w.create(&EAST, &[]).await;
+            w.until_evidence(&nodes).await;
+            let (old, others) = nodes.split_at(1);
+            w.kill(others);
+            if writes {
+                w.try_put(old[0], Local).await.unwrap();
+            }
+            w.kill(old);
+            sleep(secs(45)).await;
+            w.start(others);
+            w.archived(others).await;
+            assert_eq!(w.report(FIRST, others, 0).await.rpo.is_met, None);
+            if !returns {
+                w.lose_disks(old);
+            }
+            w.start(old);
+            w.until_healthy(&nodes).await;
+            w.until_evidence(&nodes).await;
+            let rpo = w.check(&nodes, 0).await.rpo;
+            assert_eq!(rpo.is_met, is_met, "{writes} {returns} {:?}", rpo.reasons);
+        });
+    }
+}
+
+#[test]
+fn a_quick_failover_of_an_idle_cluster_needs_no_word_of_the_old_primary() {
+    play_seeds(3, async |w| {
+        let nodes = w.create(&EAST, &["recovery.rpo=10s"]).await;
+        w.until_evidence(&nodes).await;
+        w.archived(&nodes).await;
+        sleep(secs(15)).await;
+        w.lose_disks(&nodes[..1]);
+        w.archived(&nodes[1..]).await;
+        w.until_evidence(&nodes[1..]).await;
+        let rpo = w.report(FIRST, &nodes[1..], 0).await.rpo;
+        assert_eq!(rpo.is_met, Some(true), "{:?}", rpo.reasons);
+    });
+}
+
+#[test]
+fn a_recovery_stays_met_when_the_restored_node_crashes() {
+    play_seeds(6, async |w| {
+        w.create(&[1], &[]).await;
+        w.bucket(FIRST).behavior.lock().latency = ms(300);
+        w.until_evidence(&[1]).await;
+        w.archived(&[1]).await;
+        let failed_us = w.begin_outage();
+        w.lose_disks(&[1]);
+        w.replace(&[4], RestoreArgs { failed_us, ..LATEST }, true).await;
+        w.until_evidence(&[4]).await;
+        w.archived(&[4]).await;
+        assert_eq!(w.report(FIRST, &[4], 0).await.is_met(), Some(true));
+        let asked_us = now_us();
+        w.kill(&[4]);
+        let period = w.report(FIRST, &[], 0).await;
+        assert_eq!(period.is_met(), Some(true), "{:?} {:?}", period.rpo.reasons, period.rto.reasons);
+        assert!(period.to_us + 2_000_000 > asked_us);
+    });
+}
+
+#[test]
+fn the_rto_counts_the_transfer_to_nodes_that_cannot_read_the_repository() {
+    play(async |w| {
+        let nodes = w.create(&EAST, &["replication.copy_rate=1MB"]).await;
+        w.until_evidence(&nodes).await;
+        let layout =
+            || Some(w.live(nodes[0])?).and_then(|l| Some(l.node.archive.evidence.prediction(&l.driver)?.layout));
+        let healthy = w.until("a prediction", layout).await;
+        assert_eq!((healthy.nodes, healthy.empty_nodes, healthy.without_repository), (3, 2, 0));
+        assert_eq!(healthy.rate.bytes_per_second, 1_000_000);
+        // The replica inherits the repository from its data, which an empty node cannot.
+        w.stop(&nodes[1..2]).await;
+        w.set(&nodes[1..2], &["archive.repository=", "recovery.rpo=", "recovery.rto="]);
+        w.start(&nodes[1..2]);
+        w.until("the answer of the replica", || layout().filter(|now| now.without_repository == 1)).await;
+    });
 }
