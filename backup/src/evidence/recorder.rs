@@ -260,6 +260,8 @@ impl Recorder {
             let is_missed = self.summary.rto_ms.is_some_and(|objective| ms > objective);
             let state = if is_missed { State::Missed } else { State::Measured };
             self.set_missed(1, is_missed);
+            // The first prediction reaches back, but not to the time before the first base backup.
+            let from_us = from_us.max(self.good_from_us).min(now_us);
             self.push(1, Interval { worst_ms: Some(ms), ..Interval::new(from_us, now_us, state, self.summary.rto_ms) });
             self.predicted_us = Some(now_us);
         }
@@ -439,6 +441,19 @@ mod tests {
             recorder.confirm(upload(Some(S), 200 * S), 200 * S);
             assert!(recorder.is_due(200 * S));
             assert_eq!(states(&recorder.take(200 * S))[0], expected);
+        }
+    }
+
+    #[test]
+    fn a_late_first_prediction_counts_from_the_first_base_backup_whatever_its_verdict() {
+        for predicted_ms in [1, 20_000] {
+            let mut recorder = recorder(0);
+            recorder.set_objectives(None, Some(10_000), 0);
+            recorder.observe(seen(Restorability::AwaitsFirst), S);
+            recorder.confirm(upload(None, S), S);
+            let predicted = Observation { predicted_ms: Some(predicted_ms), ..seen(Restorability::Since(2 * S)) };
+            recorder.observe(predicted, 9 * S);
+            assert_eq!(recorder.take(9 * S).proved()[1][0].from_us, 2 * S);
         }
     }
 

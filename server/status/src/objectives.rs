@@ -109,13 +109,13 @@ mod tests {
         let assumed = TransferRate::new(None, None);
         assert_eq!(
             sentence(180_000, 12_000, assumed),
-            "RTO: a recovery of 3 nodes would take about 3 min, including a transfer of 1.0 GiB between the nodes at an assumed \
-             100.0 MiB/s; the objective of 60.0 s is NOT met. Only a restore with --instant meets it, in about 12.0 s."
+            "RTO: a recovery of 3 nodes would take about 3 min, including a transfer of 1.00 GiB between the nodes at an assumed \
+             100.00 MiB/s; the objective of 60.0 s is NOT met. Only a restore with --instant meets it, in about 12.0 s."
         );
         assert!(sentence(180_000, 61_000, assumed).ends_with("is NOT met."));
         assert!(sentence(50_000, 12_000, assumed).ends_with("is met."));
-        assert!(sentence(1, 1, TransferRate::new(Some(9 << 20), None)).contains("at the measured 9.0 MiB/s"));
-        assert!(sentence(1, 1, TransferRate::new(None, Some(1 << 20))).contains("1.0 MiB/s (replication.copy_rate)"));
+        assert!(sentence(1, 1, TransferRate::new(Some(9 << 20), None)).contains("at the measured 9.00 MiB/s"));
+        assert!(sentence(1, 1, TransferRate::new(None, Some(1 << 20))).contains("1.00 MiB/s (replication.copy_rate)"));
         assert!(!sentence(1, 1, TransferRate::new(Some(1 << 40), None)).contains("transfer"));
     }
 

@@ -7,6 +7,7 @@ use mainstay_backup::restore::plan::DownloadEstimate;
 use mainstay_backup::restore::speed;
 use mainstay_backup::{Repository, RestorePlan};
 use mainstay_status::format::size;
+use mainstay_status::prediction::about;
 use serde::Serialize;
 
 use super::RestoreArgs;
@@ -56,12 +57,12 @@ pub(super) async fn run(
         }
     }
     output::print(format, &report, || {
-        let time = |seconds: f64| size::millis((seconds * 1000.0) as u64);
+        let time = |seconds: f64| about((seconds * 1000.0) as u64);
         let download = time(report.estimated_download_seconds);
         let estimate = match report.estimated_seconds.map(time) {
-            Some(all) => format!("about {all}, of which {download} to download and write"),
-            None if args.instant => format!("about {download} until the running node has downloaded everything"),
-            None => format!("about {download} to download"),
+            Some(all) => format!("{all} for the restore on this machine, of which {download} to download and write"),
+            None if args.instant => format!("{download} until the running node has downloaded everything"),
+            None => format!("{download} to download"),
         };
         let (rate, latency) = (size::bytes(reading.download_rate as u64), reading.speed.latency.as_millis());
         format!(

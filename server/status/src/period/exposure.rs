@@ -49,7 +49,11 @@ pub(super) fn open_failovers(history: &ObjectiveHistory) -> Vec<Interval> {
         let oldest_us = oldest.fold(doubt.oldest_us, u64::max);
         let objective_ms = history.known_at(oldest_us, |summary| Some(summary.rpo_ms))??;
         let from_us = oldest_us.saturating_add(objective_ms.saturating_mul(1000));
-        Some(Interval::new(from_us, doubt.began_us, State::Unknown, Some(objective_ms)))
+        Some(Interval {
+            worst_ms: Some(doubt.began_us.saturating_sub(oldest_us).div_ceil(1000)),
+            is_upper_bound: true,
+            ..Interval::new(from_us, doubt.began_us, State::Unknown, Some(objective_ms))
+        })
     });
     flatten(open)
 }

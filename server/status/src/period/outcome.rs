@@ -194,7 +194,7 @@ impl ObjectiveAccessors {
         let objective_ms = whole.iter().rev().find_map(|i| i.objective_ms);
         let objective_ms = objective_ms.or_else(|| achieved.iter().rev().find_map(|a| a.objective_ms));
         let drills = self.drills(evidence, objective_ms);
-        let worst = worst(whole, drills.iter().map(|(_, ms, _)| *ms), &achieved);
+        let worst = worst(&[whole, open_failovers].concat(), drills.iter().map(|(_, ms, _)| *ms), &achieved);
 
         let late_drills = drills.iter().filter(|(_, ms, objective)| objective.is_some_and(|objective| *ms > objective));
         let late_drills: Vec<_> = late_drills

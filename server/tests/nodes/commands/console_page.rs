@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use mainstay_bucket::{Answer, Bucket};
+use mainstay_bucket::Bucket;
 use mainstay_client::{Client, Write};
+use mainstay_replication::driver::SCRATCH_DIR;
 use serde_json::{Value, json};
 use tokio::sync::RwLock;
 
@@ -114,18 +115,21 @@ async fn a_running_backup_shows_and_blocks_its_button_in_a_browser() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium and chromedriver"]
 async fn a_failed_test_restore_leaves_no_promise_in_a_browser() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
     let settings = ["--set=recovery.rto=1h", "--set=archive.test_restore_interval_s=1"];
-    let mut node = TestNode::new(&scratch, 1, &[&["--repository", &bucket.url()], &settings[..]].concat());
-    with_credentials(&mut node, "");
+    let mut node = TestNode::new(&scratch, 1, &[&["--repository", &scratch.bucket()], &settings[..]].concat());
     node.start();
     let browser = open(&scratch, &node).await;
     browser.until_text("#test-restore", "succeeded").await;
     browser.until_text("#backups", "no gaps").await;
-    bucket.answer(|request| {
-        let is_denied = request.method == "GET" && request.object().starts_with("manifest/");
-        is_denied.then(|| Answer::refusal(403, "AccessDenied", "Access Denied"))
-    });
+    browser.until_text("#recovery-note", ": met").await;
+    // With a file in place of its directory, each test fails, and no repair of the repository ends that.
+    let dir = node.data.join(SCRATCH_DIR);
+    let block = async || {
+        let _ = std::fs::remove_dir_all(&dir);
+        std::fs::write(&dir, "")
+    };
+    until("a file in place of the directory", block, Result::is_ok).await.unwrap();
     browser.until_text("#test-restore", "failed").await;
     let tiles = browser.value("['recovery', 'recovery-note', 'window'].map((id) => $(id).textContent)");
     assert_eq!(tiles, json!(["unknown", "RTO of 60 min: cannot be checked", "unknown"]));

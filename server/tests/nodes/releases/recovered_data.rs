@@ -36,8 +36,8 @@ const PERIOD: &str = "--since 2026-12-30T11:36Z --until 2026-12-30T11:40Z";
 
 fn report(sample: &Scratch, endpoints: &str) -> Value {
     let command = format!("report {} {PERIOD} --repository {}", sample.join("report").display(), sample.bucket());
-    // The period is longer than the cluster ran, so its verdict is unknown.
-    json(&at(endpoints, &command), &[3])
+    // The end of the period is unknown until the cluster has run again.
+    json(&at(endpoints, &command), &[0, 3])
 }
 
 fn measured_seconds(report: &Value) -> u64 {

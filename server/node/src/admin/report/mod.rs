@@ -122,8 +122,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
     }
     if let Some(rule) = rule.filter(|_| leads) {
         add_peers(driver, rule, &mut out);
-        let is_repository_down = archived.as_ref().is_some_and(|(_, archiver)| archiver.last_error.is_some());
-        survival::add(driver, is_repository_down, &mut out);
+        survival::add(driver, archived.as_ref().map(|(_, archiver)| archiver), &mut out);
         add_lags(driver, disk_query, &mut out.peers).await;
     }
     out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {

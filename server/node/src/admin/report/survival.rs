@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use mainstay_backup::ArchiveStatus;
 use mainstay_proto::v1;
 use mainstay_replication::driver::Driver;
 use mainstay_replication::rule::NodeId;
 use mainstay_replication::survival::{CommitBlocker, FailureImpact};
 
 /// Adds the cost of losing each zone or node, and any current outage. `out` must have the peers already.
-pub(super) fn add(driver: &Driver, is_repository_down: bool, out: &mut v1::StatusResponse) {
+pub(super) fn add(driver: &Driver, archiver: Option<&ArchiveStatus>, out: &mut v1::StatusResponse) {
     let Some(mut survival) = driver.survival() else { return };
     // A closed stream shows a second earlier than missing heartbeats that a replica is gone.
     out.peers.iter().filter(|peer| !peer.connected).for_each(|peer| survival.set_down(NodeId(peer.node_id)));
-    if is_repository_down {
+    if archiver.is_some_and(|archiver| archiver.last_error.is_some()) {
         survival.set_repository_down();
     }
     out.tolerated_failures = u32::try_from(survival.tolerated_failures()).unwrap_or(0);

@@ -7,7 +7,7 @@ use crate::service::Ack::{Committed, Local};
 use crate::sim::bucket::FIRST;
 use crate::sim::commands::{LATEST, RestoreArgs, sees_other_cluster};
 use crate::sim::procedures::RTO;
-use crate::sim::world::{EAST, now_us};
+use crate::sim::world::EAST;
 use crate::sim::{ms, play, play_seeds, secs};
 
 #[test]
@@ -260,13 +260,12 @@ fn a_recovery_stays_met_when_the_restored_node_crashes() {
         w.lose_disks(&[1]);
         w.replace(&[4], RestoreArgs { failed_us, ..LATEST }, true).await;
         w.until_evidence(&[4]).await;
-        w.archived(&[4]).await;
+        let last = w.archived(&[4]).await;
         assert_eq!(w.report(FIRST, &[4], 0).await.is_met(), Some(true));
-        let asked_us = now_us();
         w.kill(&[4]);
         let period = w.report(FIRST, &[], 0).await;
         assert_eq!(period.is_met(), Some(true), "{:?} {:?}", period.rpo.reasons, period.rto.reasons);
-        assert!(period.to_us + 2_000_000 > asked_us);
+        assert!(period.to_us >= w.ledger.lock().writes[last].at.ts.0);
     });
 }
 
