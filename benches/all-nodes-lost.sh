@@ -45,26 +45,27 @@ recover() {
   for id in 2 3; do retry mainstay get first --stale --endpoints "127.0.0.1:74${id}0" --timeout 1s; done
   for id in 1 2 3; do retry test ! -e "data/$id/tables/REMOTE"; done
   echo "$*: restored after $restored, first write after $written, on all three nodes after $(elapsed)"
-  [ "$*" != together ] || predict "$1"
   stop
 }
 
-# predict together|alone: prints what `status` predicts for the running cluster, once that has measured its backups.
+has_prediction() { { mainstay status -o json || true; } | grep -oE '"predicted_restore_ms": *[0-9]+'; }
+
+# predict together|alone: starts the nodes with an RTO, and prints what `status` predicts once the primary has measured the backups.
 predict() {
-  local status='mainstay status -o json --endpoints 127.0.0.1:7410'
-  retry sh -c "$status | grep -E '\"predicted_restore_ms\": *[0-9]'"
+  local rto=(--set recovery.rto=1h)
+  if [ "$1" = alone ]; then serve 1 "${rto[@]}"; else for id in 1 2 3; do serve $id --peers $peers "${rto[@]}"; done; fi
+  retry has_prediction
   echo "$1: predicted $(tr -dc 0-9 <last) ms"
+  stop
 }
 
-serve 1 --set recovery.rto=1h
+serve 1
 retry mainstay put ready 1
 head -c $((mib * 768))K /dev/urandom | base64 -w 1024 | awk '{ printf "{\"key\":\"k%09d\",\"value\":\"%s\"}\n", NR, $0 }' | mainstay import -
 mainstay backup create --timeout 1h
 mainstay put ready 2 --ack archived --timeout 1h
-# A new process measures the backups as they are now.
 stop
-serve 1 --set recovery.rto=1h
+cp -Rp bucket original && sync
 predict alone
-stop
-mv bucket original
 for _ in $(seq "$rounds"); do recover together; recover together --instant; recover alone; done
+predict together

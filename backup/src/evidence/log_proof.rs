@@ -345,10 +345,10 @@ mod tests {
             written_us: 30 * SECOND_US,
             size: RestoreSize { log_bytes: 1 << 20, objects: 1, ..RestoreSize::default() },
         }];
-        // The gap lasts from 20 s to 30 s. The node needs 300 ms to start.
+        // The gap lasts from 20 s to 30 s. The node needs 100 ms to start.
         for (summaries, predicted_ms) in [
-            ([summary(10, 1000), summary(29, 1 << 19)], vec![Some(2300)]),
-            ([summary(10, 1 << 19), summary(21, 1000)], vec![Some(2300)]),
+            ([summary(10, 1000), summary(29, 1 << 19)], vec![Some(2100)]),
+            ([summary(10, 1 << 19), summary(21, 1000)], vec![Some(2100)]),
             ([summary(10, 1000), summary(60, 1 << 19)], vec![]),
             ([summary(10, 1 << 19), NodeSummary { is_unrestorable: true, ..summary(21, 1 << 19) }], vec![]),
         ] {

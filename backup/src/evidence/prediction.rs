@@ -11,9 +11,9 @@ use super::speed::{RestoreSize, RestoreSpeed, RestoreTime, times};
 /// The rate of a transfer in bytes per second, until one has been measured. A network of 1 Gbit/s reaches it.
 const ASSUMED_RATE: u64 = 100 << 20;
 /// The time in which a single node starts and commits, as `benches/all-nodes-lost.sh` measures it.
-const START_ALONE: Duration = Duration::from_millis(300);
+const START_ALONE: Duration = Duration::from_millis(100);
 /// The same for several nodes. They hold an election, and the empty ones restart once.
-const START_TOGETHER: Duration = Duration::from_millis(1_400);
+const START_TOGETHER: Duration = Duration::from_millis(800);
 /// Number of requests to the repository that a restored node, and then an empty one, send one after the other before the first commit.
 const START_ROUND_TRIPS: u32 = 16;
 
@@ -177,13 +177,13 @@ mod tests {
         let size = RestoreSize { base_bytes: 10_000 * MIB, log_bytes: 1000 * MIB, ..RestoreSize::default() };
         for (nodes, empty_nodes, without_repository, seconds, instant_seconds) in [
             (1, 0, 0, 12, 2),
-            (3, 2, 0, 33, 23),
-            (3, 2, 1, 33, 23),
-            (3, 2, 2, 233, 223),
-            (3, 1, 0, 23, 13),
-            (3, 1, 1, 123, 113),
-            (5, 4, 2, 53, 43),
-            (5, 4, 3, 353, 343),
+            (3, 2, 0, 32, 22),
+            (3, 2, 1, 32, 22),
+            (3, 2, 2, 232, 222),
+            (3, 1, 0, 22, 12),
+            (3, 1, 1, 122, 112),
+            (5, 4, 2, 52, 42),
+            (5, 4, 3, 352, 342),
         ] {
             let layout = ClusterLayout { nodes, empty_nodes, without_repository, ..ClusterLayout::default() };
             let predicted = layout.predict(&speed, size).unwrap();

@@ -109,7 +109,8 @@ impl EvidenceCollector {
         let [best, worst] = self.layout.best_and_worst(driver).map(|layout| layout.predict(&speed, size));
         let possible_ms = best?.ms()..worst?.ms();
         let is_open = self.state.lock().rto_ms.is_some_and(|ms| possible_ms.contains(&ms));
-        worst.filter(|_| !is_open)
+        let is_awaited = !self.layout.has_asked() && !possible_ms.is_empty();
+        worst.filter(|_| !is_open && !is_awaited)
     }
 
     fn basis(&self, prediction: RecoveryPrediction) -> PredictionBasis {

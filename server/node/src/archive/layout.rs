@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -19,6 +20,9 @@ use crate::config::REPOSITORY;
 use crate::host::Host;
 
 const ASK_INTERVAL: Duration = Duration::from_secs(30);
+/// A new primary repeats its first question this often, until all voters have answered well. They may just have started, too.
+const FIRST_ROUNDS: u32 = 15;
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether a node could read the repository if it started without data.
@@ -56,6 +60,8 @@ pub(super) struct KnownLayout {
     transfer_limit: Option<u64>,
     /// The last answer of each voter. A voter that is down would return with the same settings.
     access: Mutex<BTreeMap<NodeId, RepositoryAccess>>,
+    /// Whether the first rounds of questions are over.
+    has_asked: AtomicBool,
 }
 
 fn other_voters(driver: &Driver) -> Vec<Member> {
@@ -66,7 +72,13 @@ fn other_voters(driver: &Driver) -> Vec<Member> {
 
 impl KnownLayout {
     pub(super) fn new(transfer_limit: u64) -> Self {
-        Self { transfer_limit: Some(transfer_limit).filter(|limit| *limit > 0), access: Mutex::default() }
+        let transfer_limit = Some(transfer_limit).filter(|limit| *limit > 0);
+        Self { transfer_limit, access: Mutex::default(), has_asked: AtomicBool::new(false) }
+    }
+
+    /// Whether a voter of unknown access has had its time to answer.
+    pub(super) fn has_asked(&self) -> bool {
+        self.has_asked.load(Ordering::Relaxed)
     }
 
     /// Returns the layout if all voters of unknown access can read the repository, and the layout if none of them can.
@@ -91,25 +103,40 @@ impl KnownLayout {
     /// Asks the other voters whether they can read the repository, until the future is dropped.
     pub(super) async fn ask_voters(&self, host: &Host, driver: &Arc<Driver>, session: &OwnerSession) {
         let mut with_problem = Vec::new();
-        loop {
-            let ask = async |voter: Member| {
-                let answer = timeout(ASK_TIMEOUT, host.peers.diagnose(&voter.client_addr)).await.ok()?.ok()?;
-                Some((voter.node, answer))
-            };
-            let answers = join_all(other_voters(driver).into_iter().map(ask)).await;
-            let earlier = std::mem::take(&mut with_problem);
-            // While the repository fails for the primary, too, the answers say nothing about the time after that outage.
-            let is_failing = session.supervisor.status().last_error.is_some();
-            for (node, answer) in answers.into_iter().flatten().filter(|_| !is_failing) {
-                with_problem.extend(has_problem(&answer).then_some(node));
-                let access = RepositoryAccess::of(&answer, earlier.contains(&node));
-                let mut known = self.access.lock();
-                let known = known.entry(node).or_default();
-                if !(access == RepositoryAccess::Unknown && *known == RepositoryAccess::Lacking) {
-                    *known = access;
-                }
+        for _ in 0..FIRST_ROUNDS {
+            with_problem = self.ask_once(host, driver, session, &[]).await;
+            let [best, worst] = self.best_and_worst(driver);
+            if best == worst {
+                break;
             }
-            sleep(scaled(ASK_INTERVAL)).await;
+            sleep(FIRST_PAUSE).await;
         }
+        self.has_asked.store(true, Ordering::Relaxed);
+        loop {
+            sleep(scaled(ASK_INTERVAL)).await;
+            with_problem = self.ask_once(host, driver, session, &with_problem).await;
+        }
+    }
+
+    /// Asks each voter. Returns those that report a problem, which are the `earlier` ones of the next round.
+    async fn ask_once(&self, host: &Host, driver: &Driver, session: &OwnerSession, earlier: &[NodeId]) -> Vec<NodeId> {
+        let ask = async |voter: Member| {
+            let answer = timeout(ASK_TIMEOUT, host.peers.diagnose(&voter.client_addr)).await.ok()?.ok()?;
+            Some((voter.node, answer))
+        };
+        let answers = join_all(other_voters(driver).into_iter().map(ask)).await;
+        // While the repository fails for the primary, too, the answers say nothing about the time after that outage.
+        let is_failing = session.supervisor.status().last_error.is_some();
+        let mut with_problem = Vec::new();
+        for (node, answer) in answers.into_iter().flatten().filter(|_| !is_failing) {
+            with_problem.extend(has_problem(&answer).then_some(node));
+            let access = RepositoryAccess::of(&answer, earlier.contains(&node));
+            let mut known = self.access.lock();
+            let known = known.entry(node).or_default();
+            if !(access == RepositoryAccess::Unknown && *known == RepositoryAccess::Lacking) {
+                *known = access;
+            }
+        }
+        with_problem
     }
 }
