@@ -150,7 +150,7 @@ impl SurvivalFacts {
         self.caught_up.retain(|other| Some(*other) != disk);
     }
 
-    /// Notes that the repository fails. A member that still has tables there is no copy of the data then.
+    /// Notes that the repository fails. A member that still has tables there then does not count as a copy.
     pub fn set_repository_down(&mut self) {
         self.complete.retain(|disk| !self.with_remote_tables.contains(disk));
     }

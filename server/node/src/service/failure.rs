@@ -82,7 +82,7 @@ impl Failure {
         }
     }
 
-    /// The code with which the request counts in the metrics. There, `NotPrimary` means a redirect, which is no failure of the cluster.
+    /// The code with which the request counts in the metrics. There, `NotPrimary` means a redirect, and does not count as a failure.
     pub(crate) const fn counted_code(&self) -> Code {
         match self.code {
             Code::NotPrimary if !self.is_redirect => Code::NotReady,
