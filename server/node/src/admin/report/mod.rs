@@ -18,7 +18,7 @@ use mainstay_backup::restore::remote::RemainingFetch;
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::limits::records_between;
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Lsn};
+use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use mainstay_proto::typed::{ReplicaState, Role};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::NEWEST_FORMAT;
@@ -129,7 +129,7 @@ async fn state(node: &Node) -> v1::StatusResponse {
         repository,
         lag_ms: lag_ms.unwrap_or(0),
         lag_unknown: lag_ms.is_none(),
-        no_base: leads && matches!(archive.sessions.bases(), BaseBackupState::None),
+        no_base: driver.store().is_some_and(|store| leads && lacks_base(archive, store, &s)),
         needed_log_bytes: needed.0,
         needed_log_bytes_max: needed.1,
         ..archive_status(archive, s)
@@ -140,6 +140,13 @@ async fn state(node: &Node) -> v1::StatusResponse {
     set_origin(archive, &mut out);
     out.hook_waits = archive.ownership.hook_waits_for_repository(driver);
     out
+}
+
+/// Whether the repository is known to have no base backup that a restore could use. A new timeline can usually use one of its parent,
+/// but finds that out only from a repository that answers.
+fn lacks_base(archive: &Archive, store: &Store, archiver: &ArchiveStatus) -> bool {
+    let has_parent = || store.tree().timeline().is_some_and(|start| start.parent != TimelineId(0));
+    matches!(archive.sessions.bases(), BaseBackupState::None) && !(archiver.last_error.is_some() && has_parent())
 }
 
 /// Returns the part of the archive's status that does not need the log.
