@@ -268,7 +268,8 @@ impl Search<'_> {
             Result::Ok(start.zip(end).map(|(start, end)| (first.from, last.to, start.min_ts.0, end.max_ts.0)))
         });
         let headers: Vec<_> = stream::iter(reads.collect::<Vec<_>>()).buffered(PARALLEL_READS).try_collect().await?;
-        let (mut end, mut size) = ((base.lsn, base.ts.0), RestoreSize::of_base(base));
+        let mut end = (base.lsn, base.ts.0);
+        let mut size = RestoreSize::of_base(base);
         let uploads = groups.iter().zip(headers).map_while(|(group, header)| {
             let (from, to, first_us, last_us) = header?;
             let prev = std::mem::replace(&mut end, (to, last_us));

@@ -119,7 +119,8 @@ async fn restore_sample(
     let tables = download(access, env, &chosen, dir).await?;
 
     let slices = sample(densest(&plan.slices).iter().copied(), enough, |p| p.bytes);
-    let (objects, log_bytes) = (slices.len() as u64, slices.iter().map(|p| p.bytes).sum());
+    let objects = slices.len() as u64;
+    let log_bytes = slices.iter().map(|p| p.bytes).sum();
     let started = env.clock.monotonic();
     replay(access, env, slices, &dir.join("log"), engine).await?;
     let log = env.clock.monotonic().saturating_sub(started);

@@ -124,7 +124,8 @@ impl Driver {
         let known = BTreeSet::from_iter(known);
         tables.retain(|table| !known.contains(&table.blake3));
         let mut reader = CheckpointReader { store: Arc::clone(&store), files, tables: tables.into_iter(), table: None };
-        let (began, sent_before) = (self.now(), self.transfer_meter.sent_bytes.load(Ordering::Relaxed));
+        let began = self.now();
+        let sent_before = self.transfer_meter.sent_bytes.load(Ordering::Relaxed);
         while !chunk.is_empty() {
             // The receiver could not continue from this checkpoint. Of a newer one, it lacks only the tables that have changed.
             if store.log().oldest() > position.lsn.next() {

@@ -68,7 +68,8 @@ impl RestorePlan {
                 Some(prefix) => BaseSelection::of(&access, &self.base, prefix.as_bytes()).await?.sizes().collect(),
                 None => self.base.tables.clone(),
             };
-            let (mut bytes, mut elapsed) = (0, Duration::ZERO);
+            let mut bytes = 0;
+            let mut elapsed = Duration::ZERO;
             // The first sample lets the limits grow, as they do at the start of a restore.
             for share in [4, 1] {
                 let reads = self.sample(&tables, BYTES_MAX / share, REQUESTS_MAX / share as usize).into_iter();
