@@ -190,6 +190,29 @@ fn an_import_into_the_previous_release_refuses_only_to_judge_an_expiry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the binary of the previous release"]
+async fn the_previous_release_reports_a_history_that_has_notes() {
+    let scratch = Scratch::new();
+    let bucket = scratch.bucket();
+    let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket, "--set", "recovery.rto=1h"]);
+    node.start();
+    node.archived("key").await;
+    let has_note = async || {
+        let files = std::fs::read_dir(scratch.join("bucket/objectives")).into_iter().flatten().flatten();
+        files.filter_map(|file| std::fs::read_to_string(file.path()).ok()).any(|text| text.contains("prediction_basis"))
+    };
+    until("a note in the history", has_note, |is_stored| *is_stored).await;
+    node.archived("later").await;
+    node.stop();
+    let dir = scratch.join("report").display().to_string();
+    let args = ["report", &dir, "-o", "json", "--repository", &bucket, "--endpoints", &node.client];
+    let out = std::process::Command::new(previous_release()).args(args).output().unwrap();
+    let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap_or_else(|e| panic!("{e}: {out:?}"));
+    assert_eq!(report["problems"], serde_json::json!([]));
+    assert!(report["rto"]["worst_ms"].is_u64(), "{report:#}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the binary of the previous release"]
 async fn the_inventory_starts_again_after_a_prune_of_the_previous_release() {
     let scratch = Scratch::new();
     let bucket = scratch.bucket();
