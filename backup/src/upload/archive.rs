@@ -90,10 +90,8 @@ pub struct ArchiverOptions {
 /// The commit timestamps of a confirmed upload, and when it was stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UploadTimes {
-    /// The record before the upload. `None` if the upload begins the archive of its timeline.
-    pub prev: Option<Position>,
-    /// The epoch of all uploaded records.
-    pub epoch: Epoch,
+    /// The timestamp of the record before the upload. `None` if the upload begins the archive of its timeline.
+    pub prev: Option<CommitTs>,
     /// The timestamp of the first uploaded record.
     pub first: CommitTs,
     /// The timestamp of the last uploaded record.
@@ -104,11 +102,24 @@ pub struct UploadTimes {
     pub stored_at: Duration,
 }
 
-/// Callbacks through which an archiver reports each confirmed upload.
+/// The start of an epoch that continues the archive of its timeline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Election {
+    /// The last record before the epoch.
+    pub kept: Position,
+    /// The new epoch.
+    pub epoch: Epoch,
+    /// The timestamp of its first record.
+    pub began: CommitTs,
+}
+
+/// Callbacks through which the archiver of an owner reports its uploads.
 #[derive(Clone)]
 pub struct UploadObserver {
     /// Whether a client has written a record.
     pub is_client_write: fn(&Record<'_>) -> bool,
+    /// Called before each attempt to upload the first record of an epoch. An error fails that attempt.
+    pub before_epoch: Arc<dyn Fn(Election) -> BoxFuture<'static, Result<()>> + Send + Sync>,
     /// Called for each confirmed upload. It must not block.
     pub confirmed: Arc<dyn Fn(UploadTimes) + Send + Sync>,
 }
@@ -433,6 +444,12 @@ impl Archiver {
         // heartbeat of a fenced writer. The second one decides whether the object counts.
         self.check_owner().await?;
         self.repository.state_format(&session.access).await?;
+        let observer = self.options.observer.as_ref().filter(|_| self.options.fence.is_some());
+        let prev = (!session.is_empty).then_some(pending.prev);
+        let epoch = pending.header.name.epoch;
+        if let Some((observer, kept)) = observer.zip(prev).filter(|(_, kept)| kept.epoch < epoch) {
+            (observer.before_epoch)(Election { kept, epoch, began: pending.header.min_ts }).await?;
+        }
         upload(&session.access, &pending.header.name, pending.bytes.clone()).await?;
         // Until this object exists, another primary that still has the missing records may archive them.
         if let Some((first, last)) = session.gap {
@@ -442,11 +459,10 @@ impl Archiver {
         if !omits(OmittedRule::CheckAfterUpload) {
             self.check_owner().await?;
         }
-        if let Some(observer) = self.options.observer.as_ref().filter(|_| self.options.fence.is_some()) {
+        if let Some(observer) = observer {
             let WalHeader { min_ts: first, max_ts: last, .. } = pending.header;
-            let prev = (!session.is_empty).then_some(pending.prev);
-            let epoch = pending.header.name.epoch;
-            (observer.confirmed)(UploadTimes { prev, epoch, first, last, first_write: pending.first_write, stored_at });
+            let prev = prev.map(|prev| prev.ts);
+            (observer.confirmed)(UploadTimes { prev, first, last, first_write: pending.first_write, stored_at });
         }
         let mut status = self.handle.lock();
         status.uploaded = (status.uploaded.0 + pending.bytes.len() as u64, status.uploaded.1 + 1);

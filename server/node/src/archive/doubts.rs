@@ -1,16 +1,18 @@
 //! Accounts for the writes that an election may have lost, because they were acknowledged before their commit \[I16\].
 //!
 //! Only the old primary has such writes, so the archive proves nothing about them. If they could have been older than the RPO, the next
-//! primary records a [`FailoverDoubt`]. It then asks the nodes that may have been the old primary what they have truncated.
+//! primary stores a [`FailoverDoubt`] before it archives its epoch. It then asks the nodes that may have been the old primary what they
+//! have truncated.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use mainstay_backup::evidence::objectives::notes::FailoverDoubt;
+use mainstay_backup::upload::archive::Election;
 use mainstay_engine::inspect::cut_tails;
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Epoch, Position};
+use mainstay_engine::{CommitTs, Epoch};
 use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName, kept_data};
 use mainstay_replication::rule::{DiskId, Part};
@@ -30,39 +32,35 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The first record of an epoch, and the record before it.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Election {
-    pub(super) kept: Position,
-    pub(super) epoch: Epoch,
-    pub(super) began: CommitTs,
-}
-
-impl Election {
-    /// Returns what this node cannot rule out about the writes that the election has lost.
-    pub(super) fn doubt(self, driver: &Driver, store: &Store, acks: &AckHistory) -> Option<FailoverDoubt> {
-        let role = driver.role().borrow().clone();
-        let is_own = role.role == RoleName::Primary && role.epoch == self.epoch;
-        // Otherwise, a primary in between may have left no record.
-        let is_direct = is_own && self.kept.epoch.0 + 1 == self.epoch.0;
-        let cluster = driver.cluster();
-        let members = cluster.configuration.iter().flat_map(|configuration| configuration.all_members());
-        let voters: Vec<_> = members.filter(|member| member.part == Part::Voter).map(|member| member.disk.0).collect();
-        // A node that succeeds itself keeps its whole log.
-        if voters.len() < 2 || is_direct && acks.has_led(self.kept.epoch) {
-            return None;
-        }
-        let predecessor = driver.predecessor().filter(|_| is_own);
-        // An idle primary writes few records, but this node knows until when it had all of them.
-        let has_all = predecessor.is_some_and(|(_, durable)| durable <= self.kept.lsn);
-        let followed_us = driver.followed_until().filter(|_| has_all).map(|at| cluster_us(store, at));
-        Some(FailoverDoubt {
-            began_us: self.began.0,
-            kept_us: self.kept.ts.0,
-            oldest_us: followed_us.unwrap_or(0).max(self.kept.ts.0),
-            awaited: predecessor.filter(|_| is_direct).map_or(voters, |(disk, _)| vec![disk.0]),
-        })
+/// Returns what this node cannot rule out about the writes that an election has lost.
+pub(super) fn doubt_about(
+    election: Election,
+    driver: &Driver,
+    store: &Store,
+    acks: &AckHistory,
+) -> Option<FailoverDoubt> {
+    let Election { kept, epoch, began } = election;
+    let role = driver.role().borrow().clone();
+    let is_own = role.role == RoleName::Primary && role.epoch == epoch;
+    // Otherwise, a primary in between may have left no record.
+    let is_direct = is_own && kept.epoch.0 + 1 == epoch.0;
+    let cluster = driver.cluster();
+    let members = cluster.configuration.iter().flat_map(|configuration| configuration.all_members());
+    let voters: Vec<_> = members.filter(|member| member.part == Part::Voter).map(|member| member.disk.0).collect();
+    // A node that succeeds itself keeps its whole log.
+    if voters.len() < 2 || is_direct && acks.has_led(kept.epoch) {
+        return None;
     }
+    let predecessor = driver.predecessor().filter(|_| is_own);
+    // An idle primary writes few records, but this node knows until when it had all of them.
+    let has_all = predecessor.is_some_and(|(_, durable)| durable <= kept.lsn);
+    let followed_us = driver.followed_until().filter(|_| has_all).map(|at| cluster_us(store, at));
+    Some(FailoverDoubt {
+        began_us: began.0,
+        kept_us: kept.ts.0,
+        oldest_us: followed_us.unwrap_or(0).max(kept.ts.0),
+        awaited: predecessor.filter(|_| is_direct).map_or(voters, |(disk, _)| vec![disk.0]),
+    })
 }
 
 /// The doubts that this node has to settle as the primary, and what it has lost itself.
@@ -95,7 +93,9 @@ impl Doubts {
         if self.own.lock().as_ref().is_some_and(|(epoch, _)| *epoch == applied.epoch) {
             return;
         }
-        let (store, acks, disk) = (Arc::clone(store), Arc::clone(acks), driver.promise().disk);
+        let store = Arc::clone(store);
+        let acks = Arc::clone(acks);
+        let disk = driver.promise().disk;
         if let Ok(tails) = blocking(move || lost_tails(&store, &acks, disk, applied.ts)).await {
             *self.own.lock() = Some((applied.epoch, tails));
         }

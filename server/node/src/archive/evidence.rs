@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use mainstay_backup::Repository;
 use mainstay_backup::evidence::objectives::ObjectiveHistory;
 use mainstay_backup::evidence::objectives::notes::{FailoverDoubt, Note, PredictionBasis};
@@ -21,7 +22,7 @@ use mainstay_backup::supervisor::{ArchiveSource, Duty, of_store};
 use mainstay_backup::timers::scaled;
 use mainstay_backup::upload::archive::{ArchiverState, UploadObserver, UploadTimes};
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::period;
@@ -30,7 +31,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
-use super::doubts::{Doubts, Election};
+use super::doubts::{Doubts, doubt_about};
 use super::layout::KnownLayout;
 use super::settings::StoredSettings;
 use super::term::{OwnerSession, OwnerSessions};
@@ -67,6 +68,8 @@ struct RecorderState {
     rto_ms: Option<u64>,
     /// Whether the recorder knows a base backup of this timeline.
     has_base: bool,
+    /// When the last epoch began whose doubt is stored. The upload of its log may need several attempts.
+    doubted_us: Option<u64>,
 }
 
 /// The history that release 0.5.0 stored under `OLD_KEY`.
@@ -181,23 +184,49 @@ impl EvidenceCollector {
         driver: &Arc<Driver>,
         store: &Arc<Store>,
         acks: &Arc<AckHistory>,
+        repository: &Repository,
     ) -> UploadObserver {
-        let (this, driver, store, acks) = (Arc::clone(self), Arc::clone(driver), Arc::clone(store), Arc::clone(acks));
-        let confirmed = move |UploadTimes { prev, epoch, first, last, first_write, stored_at }| {
-            let election = prev.filter(|kept| kept.epoch < epoch).map(|kept| Election { kept, epoch, began: first });
-            let rpo_ms = this.state.lock().rpo_ms;
-            let matters = |doubt: &FailoverDoubt| {
-                rpo_ms.is_some_and(|ms| doubt.began_us.saturating_sub(doubt.oldest_us).div_ceil(1000) > ms)
-            };
-            // The doubt comes first, so that no upload of the records has the good exposure without it.
-            if let Some(doubt) = election.and_then(|election| election.doubt(&driver, &store, &acks)).filter(matters) {
-                this.add_doubt(doubt);
+        let before_epoch = {
+            let this = Arc::clone(self);
+            let driver = Arc::clone(driver);
+            let store = Arc::clone(store);
+            let acks = Arc::clone(acks);
+            let repository = repository.clone();
+            move |election| {
+                let doubt = doubt_about(election, &driver, &store, &acks);
+                Arc::clone(&this).store_doubt(doubt, repository.clone(), store.identity().cluster).boxed()
             }
-            let first_write = first_write.map(|write| CommitTs(unslowed_us(&store, acks.earliest(&store, write))));
-            let upload = ConfirmedUpload { prev: prev.map(|prev| prev.ts), first, last, first_write };
-            this.recorder().confirm(upload, cluster_us(&store, stored_at));
         };
-        UploadObserver { is_client_write, confirmed: Arc::new(confirmed) }
+        let (this, store, acks) = (Arc::clone(self), Arc::clone(store), Arc::clone(acks));
+        let confirmed = move |UploadTimes { prev, first, last, first_write, stored_at }| {
+            let first_write = first_write.map(|write| CommitTs(unslowed_us(&store, acks.earliest(&store, write))));
+            this.recorder().confirm(ConfirmedUpload { prev, first, last, first_write }, cluster_us(&store, stored_at));
+        };
+        UploadObserver { is_client_write, before_epoch: Arc::new(before_epoch), confirmed: Arc::new(confirmed) }
+    }
+
+    /// Stores a doubt that is longer than the RPO. It must be there before the log of its epoch, which would otherwise prove that time.
+    async fn store_doubt(
+        self: Arc<Self>,
+        doubt: Option<FailoverDoubt>,
+        repository: Repository,
+        cluster: ClusterId,
+    ) -> mainstay_backup::Result<()> {
+        let is_needed = |doubt: &FailoverDoubt| {
+            let state = self.state.lock();
+            let length_ms = doubt.began_us.saturating_sub(doubt.oldest_us).div_ceil(1000);
+            state.rpo_ms.is_some_and(|ms| length_ms > ms) && state.doubted_us != Some(doubt.began_us)
+        };
+        let Some(doubt) = doubt.filter(is_needed) else { return Ok(()) };
+        match repository.add_history(cluster, &history_of(&doubt)).await {
+            Ok(()) => {}
+            Err(error) if error.is_transient() => return Err(error),
+            // A repository that refuses the history must still get the log. The doubt then waits with the other records.
+            Err(_) => self.recorder().add(history_of(&doubt)),
+        }
+        self.state.lock().doubted_us = Some(doubt.began_us);
+        self.doubts.add(doubt);
+        Ok(())
     }
 
     /// Returns the records that the repository lacks, up to this moment.
@@ -318,13 +347,8 @@ impl EvidenceCollector {
                 self.layout.ask_voters(&self.host, &driver, &session).await;
             }
         };
-        tokio::join!(layout, self.doubts.settle(&self.host, &driver, |doubt| self.add_doubt(doubt)));
-    }
-
-    fn add_doubt(&self, doubt: FailoverDoubt) {
-        let entries = vec![doubt.to_event(doubt.began_us)];
-        self.recorder().add(ObjectiveHistory { entries, ..ObjectiveHistory::default() });
-        self.doubts.add(doubt);
+        let settled = |doubt| self.recorder().add(history_of(&doubt));
+        tokio::join!(layout, self.doubts.settle(&self.host, &driver, settled));
     }
 
     /// Uploads the remaining records when the node stops or changes its settings.
@@ -385,6 +409,10 @@ impl EvidenceCollector {
         }
         delete(store, epoch, OLD_KEY).await.ok()
     }
+}
+
+fn history_of(doubt: &FailoverDoubt) -> ObjectiveHistory {
+    ObjectiveHistory { entries: vec![doubt.to_event(doubt.began_us)], ..ObjectiveHistory::default() }
 }
 
 /// Converts an earlier monotonic time of this node to the time of the cluster.

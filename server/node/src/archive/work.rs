@@ -190,7 +190,7 @@ impl ArchiveTasks<'_> {
             writer: writer_id(driver, store, epoch),
             options: ArchiverOptions {
                 interval: archive.options.interval.min(interval_max),
-                observer: Some(archive.evidence.observer(driver, store, &self.service.acks)),
+                observer: Some(archive.evidence.observer(driver, store, &self.service.acks, repository)),
                 ..archive.options.clone()
             },
         }

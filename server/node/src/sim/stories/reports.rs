@@ -1,11 +1,13 @@
 //! What a cluster has proved about its objectives is in the repository, and nothing takes it back.
 
+use mainstay_status::Kind;
 use mainstay_tasks::sim::delay;
 use tokio::time::sleep;
 
+use crate::archive::BaseBackupState;
 use crate::service::Ack::{Committed, Local};
 use crate::sim::bucket::FIRST;
-use crate::sim::commands::{LATEST, RestoreArgs, sees_other_cluster};
+use crate::sim::commands::{LATEST, RestoreArgs, has, sees_other_cluster};
 use crate::sim::procedures::RTO;
 use crate::sim::world::EAST;
 use crate::sim::{ms, play, play_seeds, secs};
@@ -232,6 +234,48 @@ fn a_long_failover_is_met_only_if_the_crashed_primary_shows_that_it_has_lost_no_
             assert_eq!(rpo.is_met, is_met, "{writes} {returns} {:?}", rpo.reasons);
         });
     }
+}
+
+#[test]
+fn the_doubt_about_a_failover_outlives_the_primary_that_has_archived_it() {
+    play_seeds(4, async |w| {
+        let nodes = w.create(&EAST, &[]).await;
+        w.until_evidence(&nodes).await;
+        let (old, others) = nodes.split_at(1);
+        w.kill(others);
+        w.try_put(old[0], Local).await.unwrap();
+        w.lose_disks(old);
+        sleep(secs(45)).await;
+        let bucket = w.bucket(FIRST);
+        bucket.behavior.lock().latency = ms(300);
+        let log_objects = || bucket.written_us.lock().keys().filter(|name| name.as_ref().starts_with("wal/")).count();
+        let before = log_objects();
+        w.start(others);
+        w.until("the first upload of the new epoch", || (log_objects() > before).then_some(())).await;
+        w.kill(others);
+        w.start(others);
+        w.archived(others).await;
+        w.until_evidence(others).await;
+        assert_eq!(w.report(FIRST, others, 0).await.rpo.is_met, None);
+    });
+}
+
+#[test]
+fn a_new_timeline_that_cannot_reach_its_repository_does_not_deny_the_old_base_backup() {
+    play_seeds(3, async |w| {
+        w.create(&[1], &[]).await;
+        w.begin_outage();
+        w.lose_disks(&[1]);
+        w.bucket(FIRST).behavior.lock().latency = ms(300);
+        w.restore(4, RestoreArgs { takes_over: true, ..LATEST }).await;
+        w.form(&[4]);
+        let bases = || Some(w.live(4)?.node.archive.sessions.bases());
+        w.until("the fence", || bases().filter(|bases| matches!(bases, BaseBackupState::None))).await;
+        w.set_down(FIRST, true);
+        let status = w.until_status(&[4], "no failure is shown", |status| has(status, Kind::ArchiveBehind)).await;
+        assert!(!has(&status, Kind::NothingToRestore), "{:?}", status.attention);
+        assert!(status.sentences[1].contains("may be lost"), "{:?}", status.sentences);
+    });
 }
 
 #[test]
