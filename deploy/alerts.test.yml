@@ -310,6 +310,16 @@ tests:
               summary: The archive is behind
               description: The loss of all nodes would cost the last 10m 0s of writes.
               runbook: mainstay runbook archive-behind
+      - alertname: MainstayArchiveGapAhead
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: { severity: critical, job: db }
+            exp_annotations:
+              summary: The archive will soon have a gap
+              description: >-
+                The primary of db has room for 190.7MiB more of log that is not archived. Then it deletes that log, and no restore
+                can reach the time in between.
+              runbook: mainstay runbook archive-behind
     promql_expr_test:
       - <<: *firing
         eval_time: 28m

@@ -221,17 +221,19 @@ groups:
           runbook: mainstay runbook archive-behind
 
       - alert: MainstayArchiveGapAhead
-        # A new primary reports 0 bytes until it knows the lag.
+        # Less room is left than is used. A new primary reports 0 bytes until it knows the lag.
         expr: >-
-          last_over_time(max by (job) (
-          mainstay_archive_pending_log_bytes / mainstay_archive_pending_log_max_bytes and mainstay_archive_lag_seconds)[10m:]) > 0.5
+          last_over_time(min by (job) (
+          mainstay_archive_pending_log_max_bytes - mainstay_archive_pending_log_bytes and mainstay_archive_lag_seconds)[10m:])
+          < last_over_time(max by (job) (
+          mainstay_archive_pending_log_bytes and mainstay_archive_pending_log_max_bytes and mainstay_archive_lag_seconds)[10m:])
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: The archive will soon have a gap
           description: >-
-            The log that is not archived has {{ $value | humanizePercentage }} of the size at which the primary of {{ $labels.job }}
-            deletes it. Then no restore can reach the time in between.
+            The primary of {{ $labels.job }} has room for {{ $value | humanize1024 }}B more of log that is not archived. Then it
+            deletes that log, and no restore can reach the time in between.
           runbook: mainstay runbook archive-behind
 
       - alert: MainstayNothingToRestore

@@ -324,6 +324,14 @@ impl Batch {
         self.ranges
     }
 
+    /// Whether the batch changes keys that clients can see.
+    pub(crate) fn changes_user_keys(&self) -> bool {
+        self.iter().any(|op| {
+            let (Op::Put { keyspace, .. } | Op::Delete { keyspace, .. } | Op::DeleteRange { keyspace, .. }) = op;
+            keyspace == Keyspace::USER
+        })
+    }
+
     /// Whether the batch adds data of a client. In a batch with deletes, keys without data outside of [`Keyspace::USER`]
     /// do not count, because they may describe the deletes.
     pub(crate) fn adds_data(&self) -> bool {

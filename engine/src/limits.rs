@@ -49,8 +49,11 @@ pub struct Options {
     /// there is a first reader.
     pub tail_memory_bytes: usize,
     /// Maximum size of log retained for slots (replicas, archiver, watchers), in bytes. A slot that lags further is
-    /// dropped, and its reader must start again from a checkpoint.
+    /// dropped, and its reader must start again from a checkpoint. See also [`Options::has_log_limit`].
     pub retained_log_bytes: u64,
+    /// Whether the user has chosen [`Options::retained_log_bytes`]. If not, the archive and a new replica may retain more while the
+    /// disk has room. For a [`Db`](crate::Db), any limit other than the default counts as chosen.
+    pub has_log_limit: bool,
     /// Size in bytes at which a memtable is frozen and flushed.
     pub memtable_bytes: usize,
     /// Maximum number of frozen memtables. Writes wait for a flush when it is reached.
@@ -98,6 +101,7 @@ const TAIL_PART: u64 = 24;
 pub(crate) const WORK_PART: u64 = 8;
 const MANIFEST_BYTES: u64 = 64 << 10;
 const FIRST_SEGMENT_BYTES: u64 = 512 << 10;
+pub(crate) const RETAINED_LOG_BYTES: u64 = 1 << 30;
 const MEMORY_LIMIT: u64 = 256 << 20;
 const SCRUB_INTERVAL: std::time::Duration = std::time::Duration::from_secs(86_400);
 /// Upper limit for the default of `merge_threads`. More would take processors from readers and writers.
@@ -121,7 +125,8 @@ impl Options {
         Self {
             segment_bytes: 24 << 20,
             tail_memory_bytes: part(TAIL_PART, 64 << 10, 32 << 20),
-            retained_log_bytes: 1 << 30,
+            retained_log_bytes: RETAINED_LOG_BYTES,
+            has_log_limit: false,
             memtable_bytes: part(MEMTABLE_PART, 64 << 10, 128 << 20),
             frozen_memtables_max: 3,
             block_bytes: 4 << 10,
@@ -165,6 +170,7 @@ impl Options {
             segment_bytes: 16 << 10,
             tail_memory_bytes: 4 << 10,
             retained_log_bytes: 64 << 10,
+            has_log_limit: false,
             memtable_bytes: 4 << 10,
             frozen_memtables_max: 2,
             block_bytes: 256,

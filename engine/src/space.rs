@@ -12,11 +12,13 @@
 //! Deletes may also use a sixteenth of the largest segment more, however full the disk is. Known limit: a replica that
 //! no commit needs can use up its reserve, and deletes then cannot reach it.
 //!
+//! Writes do not count as rejected while the store can make room for them by giving up the log that slots retain.
+//!
 //! In a database, the segment and the reserve are smaller while it has few writes and little data.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::error::{Error, Result, Shortage};
 use crate::fault::{Bug, planted};
@@ -61,6 +63,15 @@ enum SpaceUse {
     Write = 3,
 }
 
+/// The last refusal of one kind of work.
+#[derive(Debug, Default)]
+struct Wait {
+    /// The space that the work needed; 0 if it is not waiting.
+    needed: AtomicU64,
+    /// Whether giving up retained log would have freed that space.
+    log_suffices: AtomicBool,
+}
+
 #[derive(Debug)]
 pub(crate) struct SpaceBudget {
     fs: Arc<dyn Fs>,
@@ -74,8 +85,10 @@ pub(crate) struct SpaceBudget {
     /// The size of the next segment.
     segment: AtomicU64,
     segment_max: u64,
-    /// For each kind of [`SpaceUse`], the space that was missing when it was last refused; 0 if it is not waiting.
-    waits: [AtomicU64; 4],
+    /// One for each kind of [`SpaceUse`].
+    waits: [Wait; 4],
+    /// The size of the log that the store may give up.
+    releasable: AtomicU64,
     /// Space reserved for the current flush and for the segment being prepared.
     flushing: AtomicU64,
     making: AtomicU64,
@@ -134,6 +147,7 @@ impl SpaceBudget {
             segment: AtomicU64::new(options.segment_bytes.min(SEGMENT_BYTES_MAX)),
             segment_max: options.segment_bytes.min(SEGMENT_BYTES_MAX),
             waits: Default::default(),
+            releasable: AtomicU64::new(0),
             flushing: AtomicU64::new(0),
             making: AtomicU64::new(0),
             merged: AtomicU64::new(0),
@@ -158,7 +172,7 @@ impl SpaceBudget {
         self.fs.free_bytes(dir).or_else(|_| self.fs.free_bytes(&self.dir)).unwrap_or(u64::MAX)
     }
 
-    fn wait(&self, space_use: SpaceUse) -> &AtomicU64 {
+    fn wait(&self, space_use: SpaceUse) -> &Wait {
         let [merge, flush, segment, write] = &self.waits;
         match space_use {
             SpaceUse::Merge => merge,
@@ -168,18 +182,53 @@ impl SpaceBudget {
         }
     }
 
+    fn waits(&self, space_use: SpaceUse) -> bool {
+        self.wait(space_use).needed.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether the work waits, and giving up retained log would not change that.
+    fn is_blocked(&self, space_use: SpaceUse) -> bool {
+        let wait = self.wait(space_use);
+        wait.needed.load(Ordering::Acquire) > 0 && !wait.log_suffices.load(Ordering::Relaxed)
+    }
+
+    fn begin_wait(&self, space_use: SpaceUse, shortage: Shortage) {
+        let wait = self.wait(space_use);
+        let log_suffices = self.log_to_free(shortage).is_some_and(|bytes| bytes <= self.releasable_bytes());
+        wait.log_suffices.store(log_suffices, Ordering::Relaxed);
+        wait.needed.store(shortage.needed.max(1), Ordering::Release);
+    }
+
+    fn end_wait(&self, space_use: SpaceUse) {
+        self.wait(space_use).needed.store(0, Ordering::Relaxed);
+    }
+
+    /// Returns how much log must be deleted to end a shortage. `None` if the disk of the log has the space, and so is another one.
+    pub(crate) fn log_to_free(&self, Shortage { free, needed }: Shortage) -> Option<u64> {
+        (self.free(SpaceUse::Segment) < needed).then(|| needed.saturating_sub(free).max(1))
+    }
+
+    /// The size of the log that the store may give up, as last measured.
+    pub(crate) fn releasable_bytes(&self) -> u64 {
+        self.releasable.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_releasable_bytes(&self, bytes: u64) {
+        self.releasable.store(bytes, Ordering::Relaxed);
+    }
+
     /// Refuses `space_use` unless `needed` bytes are free.
     fn ask(&self, space_use: SpaceUse, needed: u64) -> Result<()> {
         let free = self.free(space_use);
         if free >= needed || planted(Bug::IgnoreReserve) {
-            self.wait(space_use).store(0, Ordering::Relaxed);
+            self.end_wait(space_use);
             return Ok(());
         }
         Err(self.refuse(space_use, needed, free))
     }
 
     fn refuse(&self, space_use: SpaceUse, needed: u64, free: u64) -> Error {
-        self.wait(space_use).store(needed.max(1), Ordering::Relaxed);
+        self.begin_wait(space_use, Shortage { free, needed });
         self.refusal(space_use, needed, free)
     }
 
@@ -260,13 +309,23 @@ impl SpaceBudget {
         Shortage { free, needed: if planted(Bug::IgnoreReserve) { 0 } else { unflushed + kept } }
     }
 
-    /// Records whether writes that add data are rejected.
-    pub(crate) fn set_writes_refused(&self, are_refused: bool) {
-        self.wait(SpaceUse::Write).store(u64::from(are_refused), Ordering::Relaxed);
+    /// Records how much space is free for a write that adds data, and how much it needs.
+    pub(crate) fn set_write_room(&self, room: Shortage) {
+        if room.free < room.needed { self.begin_wait(SpaceUse::Write, room) } else { self.end_wait(SpaceUse::Write) }
+    }
+
+    /// Whether writes that add data are rejected, even with the space of the retained log.
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_blocked(SpaceUse::Write) || self.is_blocked(SpaceUse::Segment)
+    }
+
+    /// Whether any work waits for space.
+    pub(crate) fn is_short(&self) -> bool {
+        self.waits.iter().any(|wait| wait.needed.load(Ordering::Relaxed) > 0)
     }
 
     pub(crate) fn writes_refused(&self) -> bool {
-        self.wait(SpaceUse::Write).load(Ordering::Relaxed) > 0
+        self.waits(SpaceUse::Write)
     }
 
     /// Returns the error for a write that would leave too little space for the tables.
@@ -281,13 +340,13 @@ impl SpaceBudget {
 
     /// Whether the waiting merge could continue if `bytes` more were free.
     pub(crate) fn merge_waits_for(&self, bytes: u64) -> bool {
-        let needed = self.wait(SpaceUse::Merge).load(Ordering::Relaxed);
+        let needed = self.wait(SpaceUse::Merge).needed.load(Ordering::Relaxed);
         needed > 0 && self.free(SpaceUse::Merge).saturating_add(bytes) >= needed
     }
 
     /// Records that no merge is due.
     pub(crate) fn no_merge(&self) {
-        self.wait(SpaceUse::Merge).store(0, Ordering::Relaxed);
+        self.end_wait(SpaceUse::Merge);
     }
 
     /// Refuses to flush a memtable of this size if there is too little space. The flush may use the reserve if
@@ -309,7 +368,7 @@ impl SpaceBudget {
 
     /// Records that no flush is due.
     pub(crate) fn no_flush(&self) {
-        self.wait(SpaceUse::Flush).store(0, Ordering::Relaxed);
+        self.end_wait(SpaceUse::Flush);
     }
 
     /// Records that a flush failed because the disk is full.
@@ -328,7 +387,7 @@ impl SpaceBudget {
     pub(crate) fn segment_left(&self, bytes: u64) {
         self.making.store(bytes, Ordering::Relaxed);
         if bytes == 0 {
-            self.wait(SpaceUse::Segment).store(0, Ordering::Relaxed);
+            self.end_wait(SpaceUse::Segment);
         }
     }
 
@@ -339,29 +398,28 @@ impl SpaceBudget {
     }
 
     pub(crate) fn segment_refused(&self) -> bool {
-        self.wait(SpaceUse::Segment).load(Ordering::Relaxed) > 0
+        self.waits(SpaceUse::Segment)
     }
 
     pub(crate) fn flush_waits(&self) -> bool {
-        self.wait(SpaceUse::Flush).load(Ordering::Relaxed) > 0
+        self.waits(SpaceUse::Flush)
     }
 
     /// Rejects a write that needs a refused flush, unless the flush has been permitted meanwhile.
     pub(crate) fn refuse_write(&self) -> Result<()> {
-        match self.wait(SpaceUse::Flush).load(Ordering::Relaxed) {
+        match self.wait(SpaceUse::Flush).needed.load(Ordering::Relaxed) {
             0 => Ok(()),
             needed => Err(self.refusal(SpaceUse::Flush, needed, self.free(SpaceUse::Flush))),
         }
     }
 
     /// Returns what waits. `stuck` means that the maximum number of memtables is waiting.
-    pub(crate) fn room(&self, stuck: bool) -> Room {
-        let waits = |space_use| self.wait(space_use).load(Ordering::Relaxed) > 0;
-        if waits(SpaceUse::Write) || waits(SpaceUse::Segment) || (waits(SpaceUse::Flush) && stuck) {
+    fn room(&self, stuck: bool) -> Room {
+        if self.is_full() || (self.is_blocked(SpaceUse::Flush) && stuck) {
             Room::WritesRefused
-        } else if waits(SpaceUse::Flush) {
+        } else if self.waits(SpaceUse::Flush) {
             Room::FlushWaits
-        } else if waits(SpaceUse::Merge) {
+        } else if self.waits(SpaceUse::Merge) {
             Room::CompactionWaits
         } else {
             Room::Enough

@@ -46,7 +46,7 @@ use duties::DutyRunner;
 pub use failures::Duty;
 use failures::DutyFailures;
 use known_repository::send_heartbeats;
-pub use log::{ArchiveRetention, StoreLog};
+pub use log::{ArchiveRetention, ArchiveRoom, LogPriority, StoreLog};
 
 /// Pause after an error that has ended the archiver.
 const RESTART_PAUSE: Duration = Duration::from_secs(10);

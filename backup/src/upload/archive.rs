@@ -274,7 +274,7 @@ impl Archiver {
     /// Archives until `shutdown` is canceled, `committed` is closed, or an error makes it impossible to continue.
     ///
     /// Errors of the store are retried forever, and so are damaged objects and a repository that has disappeared. Meanwhile
-    /// the log keeps the records, up to its size limit.
+    /// the log keeps the records, as long as it has room.
     ///
     /// # Errors
     /// An error that a retry cannot fix: `Fenced`, `NewerEpoch`, `Conflict`, `Diverged`, `LogBehind`, `LogGap`, `AboveCommit`, `Probe` if objects in

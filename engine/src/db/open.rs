@@ -14,6 +14,7 @@ use crate::directory::{CREATING, NODE_LOCK, NOT_DATA, PROMISE, REMOTE, RESTORING
 use crate::exec::{Progress, Wake, Worker, WorkerThread};
 use crate::expiry::{self, Expiry, IndexSweep};
 use crate::fs::{LockGuard, create_dir_synced};
+use crate::limits::RETAINED_LOG_BYTES;
 use crate::log::Slot;
 use crate::record::TimelineStart;
 use crate::store::{Identity, Store, Workers, unless_short};
@@ -65,14 +66,17 @@ impl OpenDb {
             let first = Options { segment_bytes: options.first_segment_bytes(), ..options.clone() };
             drop(Store::create(env.clone(), dir, &first, Identity::random(&env))?);
         }
-        let store = Arc::new(Store::open_embedded(env, dir, options)?);
+        let has_log_limit = options.has_log_limit || options.retained_log_bytes != RETAINED_LOG_BYTES;
+        let store = Arc::new(Store::open_embedded(env, dir, &Options { has_log_limit, ..options.clone() })?);
         store.enable_space_reclaim(options);
         crate::directory::clear(store.env(), &dir.join(SCRATCH_DIR))?;
         store.follow_wall_clock();
         begin(&store)?;
         // An unreadable key counts, too.
         let has_keys = |kind| store.view().scan_prefix(Keyspace::SYSTEM, &[kind], false).next().is_some();
-        let slot = has_keys(REPOSITORY_KEY).then(|| store.log().slot("archiver", Lsn::ZERO));
+        // The log of an outage stays until the backups start. It must not fill the disk of a program that never starts them.
+        let (log_bytes, _) = store.log().disk_usage();
+        let slot = has_keys(REPOSITORY_KEY).then(|| store.log().slot_with_allowance("archiver", Lsn::ZERO, log_bytes));
         let has_ttl = AtomicBool::new(has_keys(expiry::INDEX));
         let workers = store.start_background()?;
         let expirer = Expirer {

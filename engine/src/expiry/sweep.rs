@@ -63,8 +63,7 @@ impl IndexSweep {
     #[must_use]
     pub fn is_due(&self, store: &Store) -> bool {
         let writes = store.tree().system_puts(self.kind).saturating_sub(self.writes);
-        (self.pass.is_some() || writes >= self.writes_min.max(self.kept * WRITES_PER_ENTRY))
-            && store.check_disk_space().is_ok()
+        (self.pass.is_some() || writes >= self.writes_min.max(self.kept * WRITES_PER_ENTRY)) && store.has_disk_space()
     }
 
     /// Examines some entries, and deletes the stale ones through the log. Returns the record, if there is one.

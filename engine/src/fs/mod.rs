@@ -219,6 +219,11 @@ pub trait Fs: Send + Sync + Debug {
     /// # Errors
     /// An error of the operating system.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
+
+    /// Returns how many files the process may have open. The default asks the operating system.
+    fn open_files_max(&self) -> u64 {
+        rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX)
+    }
 }
 
 /// Creates a directory and its parents, and makes their names durable.

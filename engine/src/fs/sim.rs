@@ -461,4 +461,8 @@ impl Fs for SimFs {
         let own = self.0.rooms().iter().find(|(dir, _)| path.starts_with(dir)).map(|(_, bytes)| *bytes);
         Ok(own.unwrap_or_else(|| disk.free()))
     }
+
+    fn open_files_max(&self) -> u64 {
+        self.0.disk().open_files_max()
+    }
 }

@@ -52,7 +52,7 @@ pub(crate) use decoders::decoders;
 pub use reader::{Chunk, Reader};
 pub use recovery::{Recovered, TornTail};
 pub(crate) use scrub::SegmentScrub;
-pub use slots::{Slot, SlotInfo};
+pub use slots::{Slot, SlotBound, SlotInfo, SlotRoom};
 pub use stats::{LogStats, SyncLatency};
 pub use truncate::CutTail;
 
@@ -75,6 +75,7 @@ struct SharedLog {
     log_dir: PathBuf,
     segment_bytes_max: u64,
     retained_bytes: u64,
+    has_log_limit: bool,
     /// Maximum number of released segments kept for reuse.
     spares_max: usize,
     flush_due_bytes: u64,
@@ -390,27 +391,23 @@ impl Log {
     }
 
     /// Creates a slot, which retains all records above `at` until it advances, is dropped, or lags by more than
-    /// `retained_log_bytes`. The name appears in `status` and need not be unique.
+    /// `retained_log_bytes`. A [`Store`](crate::store::Store) also gives it up if that lets a client's write proceed. The name
+    /// appears in `status` and need not be unique.
     #[must_use]
     pub fn slot(&self, name: &str, at: Lsn) -> Slot {
         self.slot_with_allowance(name, at, 0)
     }
 
-    /// Creates a slot that may lag by `allowance` bytes, if that is more than `retained_log_bytes`. A [`Store`](crate::store::Store)
-    /// gives up such log when disk space or file handles run short, before it would reject a write. The slot is lost then.
+    /// Creates a slot that may lag by `allowance` bytes, if that is more than `retained_log_bytes`, and the user has not chosen
+    /// that limit. The allowance ends when its segments take a quarter of the files that the process may open.
     #[must_use]
     pub fn slot_with_allowance(&self, name: &str, at: Lsn, allowance: u64) -> Slot {
         self.shared.slots.add(name, at, allowance)
     }
 
-    /// Whether a slot retains more log than it could without its allowance.
-    pub(crate) fn uses_allowance(&self) -> bool {
-        self.shared.uses_allowance()
-    }
-
-    /// Gives up the slots that depend on their allowance. Their log stays until it is released.
-    pub(crate) fn revoke_allowances(&self) {
-        self.shared.revoke_allowances();
+    /// Returns how much more log `slot` can retain if the disk has room for `disk_bytes`. `None` if it can never be lost.
+    pub(crate) fn room_of(&self, slot: &Slot, disk_bytes: u64) -> Option<SlotRoom> {
+        self.shared.room_of(slot, disk_bytes)
     }
 
     /// All slots.
@@ -442,12 +439,18 @@ impl Log {
 
     /// [`Log::release`] for callers that must not wait until thousands of segments are deleted.
     pub(crate) fn release_at_most(&self, flushed: Lsn, segments: usize) -> Result<usize> {
-        self.shared.release(flushed, self.shared.retained_bytes, segments)
+        self.shared.release(flushed, segments)
     }
 
-    /// [`Log::release`] without regard to slots. Those that lag are lost.
-    pub(crate) fn release_with_slots(&self, flushed: Lsn) -> Result<usize> {
-        self.shared.release(flushed, 0, usize::MAX)
+    /// The size of the segments that neither the tables nor a pinned slot need, if the tables end at `flushed`.
+    pub(crate) fn releasable_bytes(&self, flushed: Lsn) -> u64 {
+        self.shared.releasable(flushed).iter().map(|(_, bytes)| bytes).sum()
+    }
+
+    /// Releases as few of the oldest segments as take `bytes`. The slots that need them are lost. Returns false, and does nothing,
+    /// if [`Log::releasable_bytes`] is less.
+    pub(crate) fn give_up(&self, flushed: Lsn, bytes: u64) -> Result<bool> {
+        self.shared.give_up(flushed, bytes)
     }
 
     /// From now on, a slot that is dropped still retains its log.
@@ -517,11 +520,6 @@ impl Log {
     #[must_use]
     pub(crate) fn log_flush_is_due(&self, flushed: Lsn, applied: Lsn) -> bool {
         self.shared.bytes_between(flushed, applied) > self.shared.flush_due_bytes
-    }
-
-    /// Whether flushing everything up to `flushed` would allow releasing a segment, ignoring slots.
-    pub(crate) fn would_release(&self, flushed: Lsn) -> bool {
-        self.shared.would_release(flushed)
     }
 
     /// Statistics since the log was opened.

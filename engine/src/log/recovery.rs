@@ -511,6 +511,7 @@ impl<'a> LogScan<'a> {
             log_dir: self.log_dir.to_owned(),
             segment_bytes_max: segment_bytes(options),
             retained_bytes: options.retained_log_bytes,
+            has_log_limit: options.has_log_limit,
             spares_max: spares_max(options, segment_bytes(options)),
             flush_due_bytes: segment_bytes(options)
                 .max(options.memtable_bytes as u64)

@@ -1,7 +1,7 @@
 //! Slots, which retain log for readers, and the release of segments that nobody needs.
 //!
-//! A slot that lags too far is dropped, so that a slow reader cannot fill the disk. A slot with an *allowance* may lag further than
-//! the others, but only while the disk has space to spare.
+//! A slot that lags too far is lost, so that a slow reader cannot fill the disk. A slot with an *allowance* may lag further than
+//! the others. Any slot is also lost when a write needs the space of its log, unless it is *pinned*.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -9,6 +9,10 @@ use std::sync::{Arc, Mutex};
 use super::{SharedLog, lock, segment};
 use crate::error::{Error, Result};
 use crate::lsn::Lsn;
+
+/// A slot keeps its allowance while its segments take at most this fraction of the files that the process may open. Tables and
+/// connections need the rest, also the connection that lets the slot advance.
+const OPEN_FILES_PART: u64 = 4;
 
 /// The state of a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +30,7 @@ struct Entry {
     info: SlotInfo,
     /// How far the slot may lag in bytes, if that is more than the limit for all slots.
     allowance: u64,
+    is_pinned: bool,
 }
 
 #[derive(Debug, Default)]
@@ -66,11 +71,53 @@ impl Slot {
         lock(&self.table).slots.get(&self.id).filter(|s| !s.info.lost).map_or(0, |s| s.allowance)
     }
 
-    /// From now on, this slot has the same limit as all others.
-    pub fn end_allowance(&self) {
+    /// Changes the allowance. With 0, this slot has the same limit as all others.
+    pub fn set_allowance(&self, bytes: u64) {
         if let Some(s) = lock(&self.table).slots.get_mut(&self.id) {
-            s.allowance = 0;
+            s.allowance = bytes;
         }
+    }
+
+    /// A pinned slot keeps its log even if writes are rejected for lack of disk space or file handles. Its limit still applies.
+    pub fn set_pinned(&self, is_pinned: bool) {
+        if let Some(s) = lock(&self.table).slots.get_mut(&self.id) {
+            s.is_pinned = is_pinned;
+        }
+    }
+}
+
+/// What ends the growth of the log that a slot retains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlotBound {
+    /// [`Options::retained_log_bytes`](crate::Options::retained_log_bytes), or the slot's allowance.
+    Limit,
+    /// The limit of open files.
+    OpenFiles,
+    /// The free disk space.
+    Disk,
+}
+
+/// How much more log a slot can retain before it is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SlotRoom {
+    /// The size in bytes.
+    pub bytes: u64,
+    /// What allows no more.
+    pub bound: SlotBound,
+}
+
+/// The segments after the one that contains the position of a slot.
+#[derive(Clone, Copy, Debug, Default)]
+struct Lag {
+    bytes: u64,
+    segments: u64,
+}
+
+impl Lag {
+    /// `in_use` has the base LSN and the size of each segment.
+    fn of(in_use: &[(Lsn, u64)], at: Lsn) -> Self {
+        let after = in_use.iter().filter(|(base, _)| *base >= at);
+        after.fold(Self::default(), |lag, (_, bytes)| Self { bytes: lag.bytes + bytes, segments: lag.segments + 1 })
     }
 }
 
@@ -88,7 +135,8 @@ impl SlotRegistry {
         let mut t = lock(&self.0);
         let id = t.next_id;
         t.next_id += 1;
-        t.slots.insert(id, Entry { info: SlotInfo { name: name.to_owned(), at, lost: false }, allowance });
+        let info = SlotInfo { name: name.to_owned(), at, lost: false };
+        t.slots.insert(id, Entry { info, allowance, is_pinned: false });
         Slot { id, table: Arc::clone(&self.0) }
     }
 
@@ -98,6 +146,13 @@ impl SlotRegistry {
 
     pub(super) fn list(&self) -> Vec<SlotInfo> {
         lock(&self.0).slots.values().map(|s| s.info.clone()).collect()
+    }
+
+    /// Returns the lowest LSN of the pinned slots.
+    fn pinned_floor(&self) -> Lsn {
+        let table = lock(&self.0);
+        let pinned = table.slots.values().filter(|s| s.is_pinned && !s.info.lost);
+        pinned.map(|s| s.info.at).min().unwrap_or(Lsn::MAX)
     }
 
     /// Marks the slots that lag too far as lost. Returns the lowest LSN of the others.
@@ -115,30 +170,73 @@ impl SlotRegistry {
 }
 
 impl SharedLog {
-    /// Whether a slot retains more log than it could without its allowance.
-    pub(super) fn uses_allowance(&self) -> bool {
-        let slots = lock(&self.slots.0);
-        let oldest = slots.slots.values().filter(|s| s.allowance > 0 && !s.info.lost).map(|s| s.info.at).min();
-        drop(slots);
-        oldest.is_some_and(|at| self.bytes_between(at, Lsn::MAX) > self.retained_bytes)
-    }
-
-    /// Marks the slots as lost that depend on their allowance.
-    pub(super) fn revoke_allowances(&self) {
+    /// Releases at most `segments_max` segments. Slots that lag too far are lost.
+    pub(super) fn release(&self, flushed: Lsn, segments_max: usize) -> Result<usize> {
         let in_use = self.retained();
-        self.slots.floor(|slot| lag(&in_use, slot.info.at) > self.retained_bytes);
+        self.release_without(flushed, segments_max, |slot| self.lags_too_far(slot, Lag::of(&in_use, slot.info.at)))
     }
 
-    /// Releases at most `segments_max` segments. Slots that lag by more than `lag_bytes_max` and their allowance are lost.
-    pub(super) fn release(&self, flushed: Lsn, lag_bytes_max: u64, segments_max: usize) -> Result<usize> {
+    fn lags_too_far(&self, slot: &Entry, lag: Lag) -> bool {
+        let lacks_files = || !slot.is_pinned && lag.segments > self.allowed_segments();
+        lag.bytes > self.retained_bytes && (lag.bytes > self.allowance_of(slot) || lacks_files())
+    }
+
+    fn allowance_of(&self, slot: &Entry) -> u64 {
+        if self.has_log_limit { 0 } else { slot.allowance }
+    }
+
+    /// The number of segments that an allowance covers at most. Each one is an open file.
+    fn allowed_segments(&self) -> u64 {
+        self.env.fs.open_files_max() / OPEN_FILES_PART
+    }
+
+    /// Returns how much more log `slot` can retain if the disk has room for `disk_bytes`. `None` if it can never be lost.
+    pub(super) fn room_of(&self, slot: &Slot, disk_bytes: u64) -> Option<SlotRoom> {
+        let in_use = self.retained();
+        let table = lock(&self.slots.0);
+        let slot = table.slots.get(&slot.id)?;
+        let lag = Lag::of(&in_use, slot.info.at);
+        let limit = self.retained_bytes.max(self.allowance_of(slot));
+        let of_files = self.allowed_segments().saturating_sub(lag.segments).saturating_mul(self.segment_bytes_max);
+        let of_files = of_files.max(self.retained_bytes.saturating_sub(lag.bytes));
+        let rooms = [
+            (limit < u64::MAX).then_some(SlotRoom { bytes: limit.saturating_sub(lag.bytes), bound: SlotBound::Limit }),
+            (!slot.is_pinned).then_some(SlotRoom { bytes: disk_bytes, bound: SlotBound::Disk }),
+            (!slot.is_pinned).then_some(SlotRoom { bytes: of_files, bound: SlotBound::OpenFiles }),
+        ];
+        rooms.into_iter().flatten().min_by_key(|room| room.bytes)
+    }
+
+    /// Returns the end and the size of each segment that neither the tables nor a pinned slot need, oldest first.
+    pub(super) fn releasable(&self, flushed: Lsn) -> Vec<(Lsn, u64)> {
+        let floor = self.slots.pinned_floor().min(flushed);
+        let segments = lock(&self.segments);
+        let with_next = segments.iter().zip(segments.iter().skip(1));
+        let releasable = with_next.take_while(|(_, next)| next.base.lsn <= floor && next.header_synced());
+        releasable.map(|(segment, next)| (next.base.lsn, segment.bytes)).collect()
+    }
+
+    /// Deletes as few of the oldest segments as free `bytes`. The slots that need them are lost. Returns false, and does nothing,
+    /// if there is less to delete.
+    pub(super) fn give_up(&self, flushed: Lsn, bytes: u64) -> Result<bool> {
+        let mut freed = 0;
+        let last = self.releasable(flushed).into_iter().find(|(_, segment_bytes)| {
+            freed += segment_bytes;
+            freed >= bytes
+        });
+        let Some((end, _)) = last else { return Ok(false) };
+        self.release_without(end, usize::MAX, |slot| !slot.is_pinned && slot.info.at < end)?;
+        Ok(true)
+    }
+
+    /// Releases at most `segments_max` segments. The slots that are `too_far` behind are lost.
+    fn release_without(&self, flushed: Lsn, segments_max: usize, too_far: impl Fn(&Entry) -> bool) -> Result<usize> {
         self.check_stopped()?;
         // Segments must be released in order, so only one thread may do this.
         let _releasing = lock(&self.releasing);
-        let in_use = self.retained();
-        let too_far = |slot: &Entry| lag(&in_use, slot.info.at) > lag_bytes_max.max(slot.allowance);
         let mut removed = 0;
         while removed < segments_max
-            && let Some(oldest) = self.pop_released(flushed, too_far)
+            && let Some(oldest) = self.pop_released(flushed, &too_far)
         {
             let path = &oldest.path;
             let fits = {
@@ -194,11 +292,6 @@ impl SharedLog {
         segments.iter().enumerate().map(|(i, s)| (s.base.lsn, if i == newest { used } else { s.bytes })).collect()
     }
 
-    /// Whether the oldest segment could be released if the tables contained everything up to `flushed`.
-    pub(super) fn would_release(&self, flushed: Lsn) -> bool {
-        lock(&self.segments).get(1).is_some_and(|next| next.base.lsn <= flushed && next.header_synced())
-    }
-
     fn pop_released(&self, flushed: Lsn, lags_too_far: impl Fn(&Entry) -> bool) -> Option<Arc<super::Segment>> {
         let mut segments = lock(&self.segments);
         // Compute this under the lock each time, so that a reader that has just created a slot keeps its position.
@@ -207,9 +300,4 @@ impl SharedLog {
         let next = segments.get(1)?;
         if next.base.lsn <= floor && next.header_synced() { segments.pop_front() } else { None }
     }
-}
-
-/// The size of the segments after the one that contains `at`. `in_use` has the base LSN and the size of each.
-fn lag(in_use: &[(Lsn, u64)], at: Lsn) -> u64 {
-    in_use.iter().filter(|(base, _)| *base >= at).map(|(_, bytes)| bytes).sum()
 }

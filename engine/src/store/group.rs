@@ -61,7 +61,7 @@ impl WriteGroup<'_> {
         batch: &Batch,
     ) -> Result<Position> {
         let store = self.store;
-        store.check_room()?;
+        store.with_space_for(batch, || store.check_room())?;
         let result = id.result(last.epoch, now, store.session_expiry(now))?;
         let fill = |out: &mut Vec<u8>| batch.encode_with(&result, out);
         let append = || store.log.append_quietly(Kind::Batch, last.epoch, now, (id.session, id.sequence), fill);

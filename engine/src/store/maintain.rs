@@ -39,7 +39,9 @@ impl Store {
 
     /// Releases some of the log that nobody needs. Returns whether there may be more.
     pub(super) fn release_step(&self) -> Result<bool> {
-        Ok(self.log.release_at_most(self.tree.flushed().lsn, RELEASED_SEGMENTS_MAX)? == RELEASED_SEGMENTS_MAX)
+        let released = self.log.release_at_most(self.tree.flushed().lsn, RELEASED_SEGMENTS_MAX)?;
+        self.measure_releasable_log();
+        Ok(released == RELEASED_SEGMENTS_MAX)
     }
 
     /// Deletes all log that nobody needs. Returns the number of files deleted.

@@ -106,7 +106,7 @@ impl Store {
     /// records before the failed one are kept.
     pub fn append_replicated(&self, records: &[u8]) -> Result<Position> {
         if !records.is_empty() {
-            self.check_room()?;
+            self.with_space(|| self.check_room())?;
         }
         let _order = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         self.count_replicated(records.len() as u64)?;
@@ -123,7 +123,7 @@ impl Store {
     fn append_records(&self, mut records: &[u8]) -> Result<()> {
         while !records.is_empty() {
             let record = Record::decode(records)?;
-            self.log.append_record(&record)?;
+            self.with_space(|| self.log.append_record(&record).map(drop))?;
             records = records.get(record.bytes.len()..).unwrap_or_default();
         }
         Ok(())

@@ -143,6 +143,18 @@ fn the_history_is_given_up_before_the_log_of_a_slot() {
 }
 
 #[test]
+fn a_limit_for_the_log_holds_for_the_archive_unless_it_is_the_default() {
+    let default = Options::default().retained_log_bytes;
+    for (retained_log_bytes, holds) in [(default, false), (default / 2, true), (2 * default, true)] {
+        let disk = Disk::new(1 << 20);
+        let db = Db::open_in(disk.env.clone(), "/data", &Options { retained_log_bytes, ..Options::default() }).unwrap();
+        let slot = db.store().log().slot_with_allowance("archiver", Lsn::ZERO, u64::MAX);
+        let room = db.store().slot_room(&slot).unwrap();
+        assert_eq!(room.bytes <= retained_log_bytes, holds, "{room:?}");
+    }
+}
+
+#[test]
 fn nothing_is_given_up_if_that_frees_too_little() {
     let disk = Disk::new(32);
     let db = disk.open();

@@ -23,7 +23,7 @@ type State = BTreeMap<Vec<u8>, Vec<u8>>;
 
 const IDENTITY: Identity = Identity { cluster: ClusterId(7), timeline: TimelineId(9) };
 
-fn store(seed: u64, options: &Options) -> (Arc<SimFs>, Env, Arc<Store>) {
+pub(crate) fn store(seed: u64, options: &Options) -> (Arc<SimFs>, Env, Arc<Store>) {
     let fs = SimFs::new(seed);
     fs.prepare_dir(Path::new(DIR)).unwrap();
     let (env, _) = Env::sim(Arc::clone(&fs), SimClock::new(CommitTs(1_000_000)), seed);
@@ -31,13 +31,13 @@ fn store(seed: u64, options: &Options) -> (Arc<SimFs>, Env, Arc<Store>) {
     (fs, env, Arc::new(store))
 }
 
-fn put(key: &[u8], len: usize) -> Batch {
+pub(crate) fn put(key: &[u8], len: usize) -> Batch {
     let mut batch = Batch::new();
     batch.put(key, &vec![b'v'; len]).unwrap();
     batch
 }
 
-fn maintain(store: &Store) {
+pub(crate) fn maintain(store: &Store) {
     while store.maintain_step().unwrap() == Progress::Worked {}
 }
 
@@ -291,39 +291,11 @@ fn a_slot_retains_its_allowance_until_that_ends() {
     let plain = store.log().slot("plain", Lsn::ZERO);
     overwrite_until(&store, || store.log().disk_usage().0 > allowance / 2);
     assert_eq!([kept.lost(), ended.lost(), plain.lost()], [false, false, true]);
-    ended.end_allowance();
+    ended.set_allowance(0);
     maintain(&store);
     assert_eq!([kept.lost(), ended.lost()], [false, true]);
     let largest = overwrite_until(&store, || kept.lost());
     assert!((allowance..allowance + 6 * options.segment_bytes).contains(&largest), "{largest}");
-}
-
-#[test]
-fn an_allowance_ends_before_a_full_disk_rejects_a_write() {
-    let options = Options { history_window_us: 0, ..Options::tiny() };
-    for capacity in [400 << 10, 700 << 10, 1500 << 10] {
-        let (fs, _, store) = store(capacity, &options);
-        fs.set_capacity(capacity);
-        let slot = store.log().slot_with_allowance("replica", Lsn::ZERO, u64::MAX);
-        let largest = overwrite_until(&store, || slot.lost());
-        assert!(largest > capacity - 12 * options.segment_bytes, "{largest} of {capacity} bytes were used");
-        maintain(&store);
-        assert!(store.log().disk_usage().0 < options.retained_log_bytes * 3);
-        assert_eq!(store.space().refusals, 0);
-    }
-}
-
-#[test]
-fn an_allowance_ends_before_a_lack_of_file_handles_rejects_a_write() {
-    let options = Options { history_window_us: 0, ..Options::tiny() };
-    let (fs, _, store) = store(5, &options);
-    fs.set_open_files_max(fs.open_files() + 60);
-    let slot = store.log().slot_with_allowance("replica", Lsn::ZERO, u64::MAX);
-    for n in 0..3000_u32 {
-        store.write(&put(&(n % 8).to_be_bytes(), 500), &[], Durability::Written).unwrap();
-        while store.maintain_step().is_ok_and(|progress| progress == Progress::Worked) {}
-    }
-    assert!(slot.lost() && store.open_files().refusals > 0);
 }
 
 /// The thread that releases the log also flushes.

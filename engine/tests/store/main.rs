@@ -31,6 +31,7 @@ mod reads;
 mod reclaim;
 mod repair;
 mod restore;
+mod retained_log;
 mod scrub;
 mod stall;
 mod sweep;

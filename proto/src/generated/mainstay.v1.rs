@@ -3542,9 +3542,8 @@ pub struct ArchiveStatus {
     /// The repository has no base backup, so nothing can be restored from it.
     #[prost(bool, tag = "5")]
     pub no_base: bool,
-    /// Size of the log that is not archived yet, and the maximum that the log retains for the archive. Beyond that,
-    /// records
-    /// are deleted before they are archived. Both are 0 if this node is not the primary.
+    /// Size of the log that is not archived yet, and the size at which its records would be deleted. The largest number
+    /// means never. Both are 0 if this node is not the primary.
     #[prost(uint64, tag = "6")]
     pub needed_log_bytes: u64,
     #[prost(uint64, tag = "7")]
@@ -3608,6 +3607,9 @@ pub struct ArchiveStatus {
     /// What `predicted_rto_ms` rests on. Releases before 0.9.0 leave it out, and predict the restore of one node.
     #[prost(message, optional, tag = "29")]
     pub prediction_basis: ::core::option::Option<PredictionBasis>,
+    /// What determines `needed_log_bytes_max`.
+    #[prost(enumeration = "LogBound", tag = "30")]
+    pub log_bound: i32,
 }
 /// What the predicted time of a recovery rests on.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4169,6 +4171,47 @@ pub struct RecordDrillRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordDrillResponse {}
+/// What limits the log that a primary retains for the archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LogBound {
+    /// There is no limit, or the release is older than 0.9.0.
+    Unspecified = 0,
+    /// The setting `storage.retained_log_bytes`.
+    Setting = 1,
+    /// The free disk space.
+    Disk = 2,
+    /// The limit of open files.
+    OpenFiles = 3,
+    /// The primary has already deleted log that the archive needs.
+    Exceeded = 4,
+}
+impl LogBound {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LOG_BOUND_UNSPECIFIED",
+            Self::Setting => "LOG_BOUND_SETTING",
+            Self::Disk => "LOG_BOUND_DISK",
+            Self::OpenFiles => "LOG_BOUND_OPEN_FILES",
+            Self::Exceeded => "LOG_BOUND_EXCEEDED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LOG_BOUND_UNSPECIFIED" => Some(Self::Unspecified),
+            "LOG_BOUND_SETTING" => Some(Self::Setting),
+            "LOG_BOUND_DISK" => Some(Self::Disk),
+            "LOG_BOUND_OPEN_FILES" => Some(Self::OpenFiles),
+            "LOG_BOUND_EXCEEDED" => Some(Self::Exceeded),
+            _ => None,
+        }
+    }
+}
 /// The source of a good copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

@@ -94,8 +94,6 @@ pub struct DriverSettings {
     pub read_leases: bool,
     /// The options of the node's store.
     pub options: Options,
-    /// Whether the operator has chosen [`Options::retained_log_bytes`]. Otherwise, a transfer may retain more.
-    pub has_log_limit: bool,
     /// Returns a record that follows the first one of an epoch that this node leads, so that replicas get both together.
     pub with_epoch: fn(&Store) -> Option<mainstay_engine::batch::Batch>,
     /// Provides tables that are still in a repository; `None` if all tables are always local.

@@ -61,14 +61,13 @@ impl Driver {
     /// Keeps the log after `at` while this node sends or receives a transfer.
     pub(super) fn retain_log_for_transfer(&self, store: &Store, name: &str, at: Lsn) -> Slot {
         let tree = store.tree().stats();
-        let allowance = if self.settings.has_log_limit { 0 } else { tree.table_bytes() + tree.memtable_bytes };
-        store.log().slot_with_allowance(name, at, allowance)
+        store.log().slot_with_allowance(name, at, tree.table_bytes() + tree.memtable_bytes)
     }
 
     /// Explains to the operator why this node has not kept the log that was written during a transfer.
     pub(super) fn why_log_is_gone(&self) -> String {
-        let advice = match self.settings.has_log_limit {
-            true => "raise storage.retained_log_bytes there, or remove that setting",
+        let advice = match self.settings.options.has_log_limit {
+            true => "raise storage.retained_log_bytes there if its disk has room, or remove that setting",
             false => {
                 "check its free disk space, raise replication.copy_rate if that limits the transfer, or write less"
             }

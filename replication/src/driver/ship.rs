@@ -254,7 +254,7 @@ impl Driver {
             slot.advance(ack.durable);
             // Under load, a replica never has the last record. So it has caught up when it reaches the newest segment.
             if has_allowance && store.log().lag_bytes(ack.durable.next()) == 0 {
-                slot.end_allowance();
+                slot.set_allowance(0);
                 has_allowance = false;
             }
             self.note_progress(replica.node, stream, |streams| {

@@ -98,7 +98,6 @@ fn node_with(peers: &[u64], set: impl Fn(&mut DriverSettings)) -> Running {
         moved: false,
         read_leases: true,
         options,
-        has_log_limit: false,
         with_epoch: |_| None,
         table_source: None,
     };
@@ -261,7 +260,7 @@ async fn a_replica_that_needs_more_log_during_its_transfer_than_is_retained_is_r
 
 /// A primary with 400 KB of data, which is more than it retains for a replica that is only behind.
 async fn large_primary(has_log_limit: bool) -> (Running, Arc<Store>) {
-    let (node, store) = primary(node_with(&[], |settings| settings.has_log_limit = has_log_limit)).await;
+    let (node, store) = primary(node_with(&[], |settings| settings.options.has_log_limit = has_log_limit)).await;
     for key in 0..50_u8 {
         let (mut batch, mut value) = (Batch::new(), [0; 8000]);
         blake3::Hasher::new().update(&[key]).finalize_xof().fill(&mut value);

@@ -262,8 +262,10 @@ pub struct ArchiveFacts {
     pub(crate) archived_us: Option<u64>,
     /// Size of the log that is not archived yet.
     pub needed_log_bytes: u64,
-    /// The most log that is retained for the archive.
-    pub needed_log_bytes_max: u64,
+    /// The size at which that log would be deleted, if there is one.
+    pub needed_log_bytes_max: Option<u64>,
+    /// What determines that size.
+    pub(crate) log_bound: v1::LogBound,
     /// The objective `recovery.rpo`.
     pub rpo_ms: Option<u64>,
     /// The objective `recovery.rto`.
@@ -697,7 +699,8 @@ impl ArchiveFacts {
             oldest_us: number(a.oldest_restorable_us),
             archived_us: number(a.archived_ts_us),
             needed_log_bytes: a.needed_log_bytes,
-            needed_log_bytes_max: a.needed_log_bytes_max,
+            needed_log_bytes_max: Some(a.needed_log_bytes_max).filter(|bytes| *bytes < u64::MAX),
+            log_bound: a.log_bound(),
             rpo_ms: number(a.rpo_ms),
             rto_ms: number(a.rto_ms),
             predicted_restore_ms: number(a.predicted_rto_ms),

@@ -155,7 +155,7 @@ impl ClusterOverview {
                 .and(primary)
                 .map(|p| p.unarchived_records().unwrap_or_else(|| records_between(0, p.commit_lsn))),
             archive_needs_log_bytes: archive.map(|a| a.needed_log_bytes),
-            archive_needs_log_bytes_max: archive.map(|a| a.needed_log_bytes_max),
+            archive_needs_log_bytes_max: archive.and_then(|a| a.needed_log_bytes_max),
             test_restore_age_ms: test.map(|test| facts.age_ms(test.ended_us)),
             test_restore_ok: test.map(|test| test.error.is_none()),
             test_restore: test.map(|test| sentences::test_restore(facts, test, "")),

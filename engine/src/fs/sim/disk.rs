@@ -133,6 +133,10 @@ impl Disk {
         self.files.values().map(|f| f.handles).sum::<u64>() + self.kept.len() as u64 + u64::from(self.reserve)
     }
 
+    pub(super) const fn open_files_max(&self) -> u64 {
+        self.open_files_max
+    }
+
     pub(super) fn set_open_files_max(&mut self, max: u64) {
         self.open_files_max = max;
     }

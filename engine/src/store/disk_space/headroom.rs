@@ -10,7 +10,6 @@ use std::sync::{Mutex, PoisonError};
 use crate::batch::Batch;
 use crate::error::{Error, Result, Shortage};
 use crate::lsn::Lsn;
-use crate::space::Room;
 use crate::store::Store;
 
 /// The free space is measured again after writes of this fraction of a log segment.
@@ -20,8 +19,6 @@ const DELETES_PART: u64 = 2;
 /// Deletes of this fraction of the largest segment are accepted however full the disk is, as far as the log has allocated their
 /// space. Another program may have filled the disk.
 const GRACE_PART: u64 = 16;
-/// Slots lose their allowance when writes have space for fewer log segments than this.
-const ALLOWANCE_MARGIN_SEGMENTS: u64 = 4;
 /// Approximate size of a record's header, and of an entry in a memtable, without keys and values.
 const OVERHEAD_BYTES: u64 = 64;
 
@@ -47,18 +44,26 @@ impl Store {
     /// `DiskFull`, `ReplicaFull`.
     pub fn check_disk_space(&self) -> Result<()> {
         self.check_replicas()?;
-        if self.space.writes_refused() {
-            return Err(self
-                .space
-                .write_refusal(self.space.for_writes(self.tree.unflushed_bytes() + self.next_bytes())));
+        if !self.space.writes_refused() {
+            return Ok(());
         }
-        Ok(())
+        self.with_space(|| {
+            let room = self.measure_headroom(0)?;
+            let room = Shortage { needed: room.needed + self.next_bytes(), ..room };
+            if room.free < room.needed { Err(self.space.write_refusal(room)) } else { Ok(()) }
+        })
     }
 
-    /// Whether this store's own disk is too full for writes that add data. Does not ask the file system.
+    /// Whether a write that adds data needs neither the disk reserve nor the space of retained log.
+    pub(crate) fn has_disk_space(&self) -> bool {
+        self.check_replicas().is_ok() && !self.space.writes_refused()
+    }
+
+    /// Whether this store's own disk is too full for writes that add data, even without the log that it can give up. Does not ask
+    /// the file system.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
-        self.space.writes_refused() || self.space.segment_refused()
+        self.space.is_full()
     }
 
     /// Rejects writes that add data while a replica that they need has a full disk, so that it keeps its reserve for
@@ -105,7 +110,7 @@ impl Store {
         }
         // A large record of a database also needs a segment of its own.
         let needs_segment = self.reclaimer.get().is_some() && bytes > self.space.segment_bytes();
-        self.with_space(|| self.measure_for(batch, if needs_segment { 2 * bytes } else { bytes }))
+        self.with_space_for(batch, || self.measure_for(batch, if needs_segment { 2 * bytes } else { bytes }))
     }
 
     /// Rejects a batch that needs more space than is free.
@@ -116,7 +121,7 @@ impl Store {
         if batch.adds_data() {
             self.headroom.refused_bytes.store(if room.free < needed { bytes } else { 0 }, Ordering::Relaxed);
             if room.free < needed {
-                self.space.set_writes_refused(true);
+                self.space.set_write_room(Shortage { needed, ..room });
                 // A flush may release log.
                 self.wake_memtable_flush.wake();
                 return Err(self.space.write_refusal(Shortage { needed, ..room }));
@@ -144,35 +149,18 @@ impl Store {
         let step = segment / MEASURE_PART;
         let measure = || self.space.for_writes(self.unapplied_bytes(step) + self.tree.unflushed_bytes());
         let next = self.next_bytes();
+        self.measure_releasable_log();
         let mut room = measure();
-        if self.log.uses_allowance() && self.runs_short(room, bytes) {
-            self.log.revoke_allowances();
-            self.release_step()?;
-            self.wake_memtable_flush.wake();
-            room = measure();
-        }
         if room.free < room.needed + bytes + next && self.log.remove_spares()? > 0 {
             room = measure();
         }
-        self.space.set_writes_refused(room.free < room.needed + next);
+        self.space.set_write_room(Shortage { needed: room.needed + next, ..room });
         if room.free >= room.needed {
             self.headroom.grace_bytes.store(0, Ordering::Relaxed);
         }
         let allowed = if self.space.segment_refused() { 0 } else { room.free.saturating_sub(room.needed + bytes) };
         self.headroom.allowed_bytes.store(allowed.min(step), Ordering::Relaxed);
         Ok(room)
-    }
-
-    /// Whether some work waits for disk space or a file handle, or writes would soon be rejected after one of `bytes`.
-    fn runs_short(&self, room: Shortage, bytes: u64) -> bool {
-        // The log may have a disk of its own.
-        let left = room.free.saturating_sub(room.needed).min(self.space.segment_room());
-        // Each segment is an open file.
-        let files = self.open_files();
-        let lacks_files = files.flush_waits || files.merge_waits || files.segment_waits;
-        lacks_files
-            || self.space.room(false) != Room::Enough
-            || left < bytes + ALLOWANCE_MARGIN_SEGMENTS * self.space.segment_bytes()
     }
 
     /// Whether a write would use the log that is left for deletes, because there is no space for another segment.

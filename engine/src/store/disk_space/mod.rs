@@ -3,10 +3,12 @@
 //! - `headroom` rejects writes while deletes can still free space.
 //! - `room` rejects writes when a flush lacks space or a file handle.
 //! - `reclaim` frees the space of deleted values, and of the history on request.
-//! - `small` lets a `Db` give up its history and its retained log before a write fails.
+//! - `retained` gives up the log that slots retain before a client's write fails.
+//! - `small` lets a `Db` give up its history first.
 
 mod headroom;
 mod reclaim;
+mod retained;
 mod room;
 mod small;
 

@@ -4,7 +4,6 @@
 use crate::error::Result;
 use crate::exec::Progress;
 use crate::lsn::Lsn;
-use crate::space::Room;
 use crate::store::Store;
 use crate::tree::SweepStep;
 
@@ -36,7 +35,7 @@ impl Store {
 
     /// Does one step of freeing space. Unless the store is idle, it only continues chosen rewrites or does urgent work.
     pub(in crate::store) fn reclaim(&self, is_idle: bool) -> Result<Progress> {
-        match self.tree.sweep_step(is_idle, self.space.room(false) != Room::Enough)? {
+        match self.tree.sweep_step(is_idle, self.space.is_short())? {
             SweepStep::Nothing => return Ok(Progress::Idle),
             SweepStep::Worked => {}
             SweepStep::NeedsFlush => {

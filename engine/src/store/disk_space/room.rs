@@ -21,11 +21,12 @@ impl Store {
         let flush = self.tree.flush_file();
         let merge = self.tree.merge_file();
         let segment = self.log.segment_file();
+        let stops_writes = segment.waits() || (flush.waits() && self.tree.needs_flush());
         OpenFilesStats {
             flush_waits: flush.waits(),
             merge_waits: merge.waits(),
             segment_waits: segment.waits(),
-            writes_refused: segment.waits() || (flush.waits() && self.tree.needs_flush()),
+            writes_refused: stops_writes && self.space.releasable_bytes() == 0,
             refusals: [flush, merge, segment].into_iter().map(FileWait::refusals).sum(),
         }
     }
@@ -55,12 +56,11 @@ impl Store {
     /// After a new segment or a write was refused: whether a flush would release log and fits into the disk reserve.
     /// Freezes the active memtable if none is waiting.
     pub(in crate::store) fn freeze_to_release_log(&self) -> bool {
-        let flushed = self.tree.flushed().lsn;
-        let held = self.log.slots().iter().any(|s| !s.lost && s.at <= flushed);
         // The newest segment is never released, so a flush that would release only this one does not help.
-        let goes = self.log.would_release(self.tree.applied().lsn);
+        let helps =
+            self.log.releasable_bytes(self.tree.applied().lsn) > self.log.releasable_bytes(self.tree.flushed().lsn);
         let is_short = self.space.segment_refused() || self.space.writes_refused();
-        if held || !goes || !is_short || !self.space.reserve_holds(self.tree.next_flush_bytes()) {
+        if !helps || !is_short || !self.space.reserve_holds(self.tree.next_flush_bytes()) {
             return false;
         }
         if !self.tree.has_frozen() {

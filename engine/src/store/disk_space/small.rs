@@ -1,23 +1,21 @@
 //! Keeps the store of a [`Db`](crate::Db) as small as its data.
 //!
 //! A program may run too briefly for background work, so closing does what is due. And what is kept for convenience is given up
-//! before a write fails for lack of space: first the history, then the log that slots retain. A node does neither. It needs its
-//! history most during a runaway overwrite.
+//! before a write fails for lack of space: first the history, then the log that slots retain. A node keeps its history, which it
+//! needs most during a runaway overwrite.
 
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
-use crate::batch::Batch;
+use super::retained::{ATTEMPTS, Writer};
 use crate::error::{Error, Result};
 use crate::exec::{Progress, pause};
 use crate::limits::Options;
-use crate::lsn::{Lsn, Position};
+use crate::lsn::Lsn;
 use crate::store::Store;
 
 /// The log is flushed and started again if the next start would read more than this many of the smallest segments.
 const UNFLUSHED_SEGMENTS_MAX: u64 = 2;
-/// How often one write tries to free space. Other work may disturb an attempt.
-const ATTEMPTS: usize = 3;
 /// A write that frees space waits at most this often for other threads, and this long each time.
 const PAUSES_MAX: u32 = 10_000;
 const REMOVAL_PAUSES_MAX: u32 = 2000;
@@ -75,39 +73,17 @@ impl Store {
         self.delete_unneeded_log().map(drop)
     }
 
-    /// Runs a check that has no effect if it fails. If it lacks disk space, a database frees some and runs it again.
-    #[inline]
-    pub(in crate::store) fn with_space(&self, check: impl Fn() -> Result<()>) -> Result<()> {
-        let checked = check();
-        match self.reclaimer.get() {
-            Some(attempts) if matches!(checked, Err(Error::DiskFull { .. })) => {
-                self.free_space(&mut attempts.lock().unwrap_or_else(PoisonError::into_inner), &check)
-            }
-            _ => checked,
-        }
-    }
-
-    /// Appends a batch. If there is no space for its segment, a database frees some and tries once more.
-    #[inline]
-    pub(in crate::store) fn append_with_space(
+    /// Frees the space that `check` lacks, and returns its last result.
+    pub(super) fn free_space(
         &self,
-        batch: &Batch,
-        append: impl Fn() -> Result<Position>,
-    ) -> Result<Position> {
-        match append() {
-            Err(Error::DiskFull { .. }) if self.reclaimer.get().is_some() => {
-                self.with_space(|| self.log.prepare_for(batch.encoded_len() as u64)).and_then(|()| append())
-            }
-            appended => appended,
-        }
-    }
-
-    #[cold]
-    fn free_space(&self, attempts: &mut ReclaimAttempts, check: &dyn Fn() -> Result<()>) -> Result<()> {
-        // Returns how many bytes are missing, or `None` if the check succeeds.
+        attempts: &mut ReclaimAttempts,
+        writer: Writer,
+        check: &dyn Fn() -> Result<()>,
+    ) -> Result<()> {
+        // Returns how many bytes are missing, and the error. `None` if the check succeeds.
         let missing = || match check() {
-            Err(Error::DiskFull { kept_back, .. }) => {
-                Ok(Some(kept_back.map_or(1, |s| s.needed.saturating_sub(s.free))))
+            Err(full @ Error::DiskFull { kept_back, .. }) => {
+                Ok(Some((kept_back.map_or(1, |s| s.needed.saturating_sub(s.free)), full)))
             }
             other => other.map(|()| None),
         };
@@ -115,20 +91,18 @@ impl Store {
             self.wait_for_removals(attempts);
             // No write is refused while a flush would free a segment.
             unless_short(self.shorten_log(1))?;
-            let Some(bytes) = missing()? else { return Ok(()) };
+            let Some((bytes, _)) = missing()? else { return Ok(()) };
             let history = self.history_bytes(&mut attempts.estimate, bytes)?;
-            let gives_up = history > 0 && history + self.retained_bytes() >= bytes;
+            let gives_up = history > 0 && history + self.log.releasable_bytes(self.tree.flushed().lsn) >= bytes;
             if gives_up {
                 attempts.estimate = None;
                 self.give_up_history(|| Ok(missing()?.is_none()))?;
             }
             self.wait_for_removals(attempts);
-            let Some(bytes) = missing()? else { return Ok(()) };
-            // Otherwise, the next attempt sees what is left of the history.
-            if history < bytes && bytes <= self.retained_bytes() {
-                self.log.release_with_slots(self.tree.flushed().lsn)?;
-                self.log.remove_spares()?;
-            } else if !gives_up {
+            let Some((bytes, full)) = missing()? else { return Ok(()) };
+            // If the history is enough, the next attempt sees what is left of it.
+            let has_freed_log = history < bytes && self.give_up_log(&full, writer)?;
+            if !has_freed_log && !gives_up {
                 break;
             }
         }
@@ -144,11 +118,6 @@ impl Store {
             pause(PAUSE);
         }
         attempts.kept_tables = self.tree.obsolete_tables();
-    }
-
-    /// The size of the log that only slots need.
-    fn retained_bytes(&self) -> u64 {
-        self.log.disk_usage().0.saturating_sub(self.log.bytes_from(self.tree.flushed().lsn))
     }
 
     /// Estimates what giving up the history frees. It reads samples of the tables, unless `enough` is found without them.

@@ -68,7 +68,7 @@ async fn create() -> Arc<World> {
     let w = World::new(&parts, mode, min_in_sync);
     for n in w.nodes() {
         w.machine(n).settings.read_leases = chance(80);
-        w.machine(n).settings.has_log_limit = chance(50);
+        w.machine(n).settings.options.has_log_limit = chance(50);
         w.machine(n).settings.options.table_bytes = one_of(&[256, 8 << 10]);
         w.machine(n).disk_latency = ms(one_of(&[1, 3, 10, 30]));
         w.start(n);

@@ -96,7 +96,13 @@ impl World {
         };
         // Seconds of writes fill a segment, and exceed the log that is retained for a replica.
         let retained_log_bytes = 4 << (10 + 2 * sim::below(3));
-        let options = Options { retained_log_bytes, memtable_bytes: 8 << 10, table_bytes: 8 << 10, ..Options::tiny() };
+        let options = Options {
+            retained_log_bytes,
+            has_log_limit: true,
+            memtable_bytes: 8 << 10,
+            table_bytes: 8 << 10,
+            ..Options::tiny()
+        };
         let settings = DriverSettings {
             core_options: start,
             dir: DIR.into(),
@@ -104,7 +110,6 @@ impl World {
             moved: false,
             read_leases: true,
             options,
-            has_log_limit: true,
             with_epoch: |_| None,
             table_source: None,
         };

@@ -1,11 +1,11 @@
-//! Retains the log that is not archived yet, up to the log's size limit, so that this node can continue the archive if it becomes the
+//! Retains the log that is not archived yet, as long as there is room, so that this node can continue the archive if it becomes the
 //! primary. A replica finds out on the way whether it could use the repository.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::catalog::end::archived_lsn_with;
-use mainstay_backup::supervisor::ArchiveRetention;
+use mainstay_backup::supervisor::{ArchiveRetention, ArchiveRoom, LogPriority};
 use mainstay_backup::timers::scaled;
 use mainstay_backup::{DocumentCache, Repository};
 use mainstay_engine::Lsn;
@@ -14,6 +14,8 @@ use mainstay_engine::watermark::Watermark;
 use mainstay_replication::driver::{Driver, RoleName};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+use super::ownership::Ownership;
 
 /// Time between two checks of a replica for what the primary has archived.
 const LIST_INTERVAL: Duration = Duration::from_secs(30);
@@ -35,6 +37,27 @@ impl RetainedLog {
     pub fn retain_log(&self, store: &Store) {
         self.retention.reset(store, Lsn::ZERO);
         self.is_started.send_replace(true);
+    }
+
+    /// Returns how much more log can wait for the archive.
+    pub(crate) fn room(&self, store: &Store) -> ArchiveRoom {
+        self.retention.room(store)
+    }
+
+    /// Keeps the priority of the log up to date. `is_rpo_enforced` is the setting `recovery.enforce_rpo`.
+    pub(super) async fn follow_priority(&self, ownership: &Ownership, driver: &Driver, is_rpo_enforced: bool) {
+        let mut changes = ownership.subscribe();
+        loop {
+            self.retention.set_priority(match (ownership.runs_beside_old_cluster(driver), is_rpo_enforced) {
+                // A test restore may never archive, and its log would fill the disk.
+                (true, _) => LogPriority::Low,
+                (false, false) => LogPriority::BelowWrites,
+                (false, true) => LogPriority::AboveWrites,
+            });
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     pub(super) async fn until_retained(&self) {

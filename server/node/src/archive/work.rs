@@ -109,8 +109,11 @@ impl ArchiveTasks<'_> {
                 let comparing = end.run_until_cancelled(claim_task.repeat());
                 let releasing =
                     end.run_until_cancelled(retention.release_log(driver, store, repository, sessions.archived()));
+                let ranking =
+                    end.run_until_cancelled(retention.follow_priority(ownership, driver, active.backups.enforce_rpo));
                 let listing = end.run_until_cancelled(copy.repeat());
-                let (.., archived) = tokio::join!(changed, listing, comparing, releasing, recording, archiving);
+                let (.., archived) =
+                    tokio::join!(changed, listing, comparing, ranking, releasing, recording, archiving);
                 let ended = if stop.is_cancelled() {
                     Some(self.archive_rest(&mut claim_task, repository, archived, stop).await)
                 } else {

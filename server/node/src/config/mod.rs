@@ -61,6 +61,7 @@ impl Config {
         Options {
             segment_bytes: self.segment_bytes,
             retained_log_bytes: self.retained_log_bytes,
+            has_log_limit: self.explicit.contains("storage.retained_log_bytes"),
             memtable_bytes: size(self.memtable_bytes),
             level_base_bytes: Options::level_base_of(self.memtable_bytes),
             compaction_bytes_per_second: self.compaction_rate,

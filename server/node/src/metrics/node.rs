@@ -182,7 +182,7 @@ fn add_archive(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &PrimaryFacts, a
     m.gauge(
         "archive_pending_log_max_bytes",
         "Size of the unarchived log at which the archive gets a gap",
-        archive.needed_log_bytes_max as f64,
+        archive.needed_log_bytes_max.map(|bytes| bytes as f64),
     );
     m.gauge("rpo_objective_seconds", "The objective recovery.rpo", archive.rpo_ms.map(seconds));
     m.gauge("rto_objective_seconds", "The objective recovery.rto", archive.rto_ms.map(seconds));

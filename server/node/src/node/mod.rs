@@ -145,7 +145,6 @@ impl<'a> RunningNode<'a> {
             moved: config.moved,
             read_leases: config.read_leases,
             options: config.engine_options(),
-            has_log_limit: config.explicit.contains("storage.retained_log_bytes"),
             with_epoch: mainstay_backup::supervisor::of_store::decision_record,
             table_source: Some(tables),
         };

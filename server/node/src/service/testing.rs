@@ -146,7 +146,6 @@ impl TestService {
             moved: false,
             read_leases: true,
             options,
-            has_log_limit: false,
             with_epoch: |_| None,
             table_source: None,
         };

@@ -62,6 +62,8 @@ pub(super) struct Machine {
     /// The configuration file.
     pub(super) settings: BTreeMap<String, String>,
     pub(super) fs: Arc<SimFs>,
+    /// The default of `storage.retained_log_bytes`. The real one is too large for a story that exceeds it.
+    pub(super) default_log_limit: u64,
     /// The longest time that the disk needs for one piece of work.
     pub(super) disk_latency: Duration,
     /// Whether the machine reaches only the machines that are cut off with it, and no bucket.
@@ -117,6 +119,7 @@ impl Machine {
         Self {
             settings,
             fs: new_disk(),
+            default_log_limit: 1 << 30,
             disk_latency: ms(2),
             is_cut_off: false,
             is_off: false,
@@ -189,14 +192,21 @@ impl World {
             layers.set(key, value.clone(), ValueOrigin::Flag(key.clone())).unwrap();
         }
         layers.set("node.id", n.to_string(), ValueOrigin::Default).unwrap();
+        let config = Config::without_data(&layers).unwrap();
+        let has_log_limit = config.engine_options().has_log_limit;
         Config {
             data: DIR.into(),
+            retained_log_bytes: if has_log_limit {
+                config.retained_log_bytes
+            } else {
+                self.machine(n).default_log_limit
+            },
             // A few hundred writes fill a segment and a table.
             segment_bytes: 32 << 10,
             memtable_bytes: 16 << 10,
             // A test restore would start a real process.
             test_restore_interval_s: 0,
-            ..Config::without_data(&layers).unwrap()
+            ..config
         }
     }
 

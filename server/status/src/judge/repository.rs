@@ -1,5 +1,7 @@
 //! The rules for the archive, its copy, and the recovery objectives.
 
+use mainstay_proto::v1::LogBound;
+
 use crate::facts::{ArchiveFacts, ClusterFacts, NewestBaseBackup, NodeFacts, PrimaryFacts, RepositoryFacts};
 use crate::format::size;
 use crate::{Finding, Kind, PotentialLoss};
@@ -40,7 +42,9 @@ pub(super) fn findings(node: &NodeFacts, primary: &PrimaryFacts, archive: &Archi
         out.extend(unexplained(primary));
     }
     out.extend(archive.copy.as_ref().and_then(copy));
-    out.extend([backlog(archive), lag(archive), restore_time(archive)].into_iter().flatten());
+    let lag = lag(archive);
+    let is_behind = lag.is_some() || first.error.is_some();
+    out.extend([backlog(archive, is_behind), lag, restore_time(archive)].into_iter().flatten());
     out.extend(archive.left_behind.iter().map(|text| Finding::new(Kind::WritesLeftBehind, text)));
     out.extend(archive.failing.iter().map(|text| Finding::new(Kind::UpkeepFailing, text)));
     out.extend(archive.unapplied.iter().map(|text| Finding::new(Kind::RetentionUnapplied, text)));
@@ -100,18 +104,33 @@ fn copy(copy: &RepositoryFacts) -> Option<Finding> {
     Some(Finding::new(Kind::CopyBehind, format!("copy: {problem}")))
 }
 
-/// Warns before the log must delete records that are not archived, which leaves a gap in the archive.
-fn backlog(archive: &ArchiveFacts) -> Option<Finding> {
-    let (needed, max) = (archive.needed_log_bytes, archive.needed_log_bytes_max);
-    (needed > max / 2).then(|| {
-        let text = format!(
-            "archive: {} of the log are not archived yet; at {} (storage.retained_log_bytes) the archive gets a gap: \
-             repair access to the repository, or raise the limit and restart the nodes",
-            size::bytes(needed),
-            size::bytes(max)
-        );
-        Finding::new(Kind::ArchiveBehind, text)
-    })
+/// Says how much more log can wait for the archive, and warns when half of the room is used. Beyond that room, the archive gets a gap.
+fn backlog(archive: &ArchiveFacts, is_behind: bool) -> Option<Finding> {
+    let needed = archive.needed_log_bytes;
+    let room = archive.needed_log_bytes_max?.saturating_sub(needed);
+    let is_short = needed > room;
+    if needed == 0 || !(is_short || is_behind) {
+        return None;
+    }
+    // No advice names a higher limit, because the disk may not hold it.
+    let (limit, remedy) = match archive.log_bound {
+        LogBound::Exceeded => {
+            let text = "archive: the primary had no room for all log that was not archived, so the archive gets a gap: repair \
+                        access to the repository, and the archive continues with a new base backup";
+            return Some(Finding::new(Kind::ArchiveBehind, text));
+        }
+        LogBound::Disk => ("the disk", ", or enlarge the disk"),
+        LogBound::OpenFiles => ("the limit of open files", ", or raise that limit and restart the nodes"),
+        LogBound::Setting => ("storage.retained_log_bytes", ", or remove that setting and restart the nodes"),
+        LogBound::Unspecified => ("the primary", ""),
+    };
+    let (needed, room) = (size::bytes(needed), size::bytes(room));
+    let facts = format!("archive: {needed} of the log are not archived yet, and {limit} leaves room for {room} more");
+    let text = match is_short {
+        true => format!("{facts}; then the archive gets a gap: repair access to the repository{remedy}"),
+        false => facts,
+    };
+    Some(Finding::new(Kind::ArchiveBehind, text))
 }
 
 /// Warns before `recovery.rpo` is violated.

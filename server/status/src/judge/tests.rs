@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_proto::v1::{self, StatusResponse};
+use mainstay_proto::v1::{self, LogBound, StatusResponse};
 use mainstay_replication::rule::{Mode, NodeId, Part};
 use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
@@ -75,6 +75,14 @@ pub(crate) fn node(facts: &mut ClusterFacts, id: u64) -> &mut NodeFacts {
 pub(crate) fn primary(facts: &mut ClusterFacts) -> &mut PrimaryFacts {
     let Role::Primary(primary) = &mut node(facts, 1).role else { panic!("node 1 is not the primary") };
     primary
+}
+
+/// Lets `bytes` of at most 1024 wait for the archive.
+fn backlog(facts: &mut ClusterFacts, bytes: u64, bound: LogBound) {
+    let archive = archive(facts);
+    archive.needed_log_bytes = bytes;
+    archive.needed_log_bytes_max = Some(1024);
+    archive.log_bound = bound;
 }
 
 pub(crate) fn archive(facts: &mut ClusterFacts) -> &mut ArchiveFacts {
@@ -285,8 +293,14 @@ const TABLE: &[Row] = &[
     (1, |f| archive(f).repository.audit_error = Some("slow".into()), &[(Kind::RepositoryDamaged, "cannot check")]),
     (1, |f| archive(f).repository.test = failed_test(), &[(Kind::TestRestoreFailed, "archive: the last test")]),
     (1, |f| archive(f).repository.lag_ms = Some(60_001), &[(Kind::ArchiveBehind, "behind")]),
-    (1, |f| (archive(f).needed_log_bytes, archive(f).needed_log_bytes_max) = (512, 1024), &[]),
-    (1, |f| (archive(f).needed_log_bytes, archive(f).needed_log_bytes_max) = (513, 1024), &[(Kind::ArchiveBehind, "storage.retained_log_bytes")]),
+    (1, |f| backlog(f, 512, LogBound::Disk), &[]),
+    (1, |f| backlog(f, 513, LogBound::Disk), &[(Kind::ArchiveBehind, "the disk leaves room for 511 B more; then the archive gets a gap: repair access to the repository, or enlarge the disk")]),
+    (1, |f| backlog(f, 513, LogBound::Setting), &[(Kind::ArchiveBehind, "storage.retained_log_bytes leaves room for 511 B more; then the archive gets a gap: repair access to the repository, or remove that setting")]),
+    (1, |f| backlog(f, 513, LogBound::OpenFiles), &[(Kind::ArchiveBehind, "the limit of open files leaves room for 511 B more")]),
+    (1, |f| backlog(f, 513, LogBound::Unspecified), &[(Kind::ArchiveBehind, "the primary leaves room for 511 B more")]),
+    (1, |f| backlog(f, 1024, LogBound::Exceeded), &[(Kind::ArchiveBehind, "had no room for all log")]),
+    (1, |f| (archive(f).needed_log_bytes, archive(f).needed_log_bytes_max) = (1 << 40, None), &[]),
+    (1, |f| { backlog(f, 24, LogBound::Disk); archive(f).repository.error = Some("denied".into()); }, &[(Kind::ArchiveBehind, "denied"), (Kind::ArchiveBehind, "24 B of the log are not archived yet, and the disk leaves room for 1000 B more")]),
     (1, |f| archive(f).rpo_ms = Some(1700), &[]),
     (1, |f| archive(f).rpo_ms = Some(1600), &[(Kind::RpoAtRisk, "850 ms behind; the objective recovery.rpo allows 1.6 s")]),
     (1, |f| (archive(f).predicted_restore_ms, archive(f).rto_ms) = (Some(450_000), Some(600_000)), &[]),

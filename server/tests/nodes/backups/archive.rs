@@ -143,7 +143,7 @@ async fn status_warns_before_unarchived_log_is_deleted() {
         assert!(written.records < 2 * BATCHES * BATCH, "no warning");
         written.batch(&client).await;
     };
-    assert!(warning.contains("storage.retained_log_bytes") && warning.contains("4.00 MiB"), "{warning}");
+    assert!(warning.contains("storage.retained_log_bytes leaves room for 1."), "{warning}");
     let text = mainstay(&["status", "--endpoints", &node.client]);
     assert_eq!(text.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&text.stdout).contains("\nattention: archive: 2."), "{text:?}");

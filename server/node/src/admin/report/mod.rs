@@ -3,6 +3,7 @@
 //! It never asks other nodes, so `status` also works when they are down. It never waits long for the disk.
 
 pub(super) mod bounded_loss;
+mod needed_log;
 mod own_settings;
 mod repository;
 mod survival;
@@ -27,6 +28,7 @@ use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerPro
 use mainstay_replication::rule::{CommitRule, Member};
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
+use needed_log::NeededLog;
 use tokio::sync::Semaphore;
 
 use super::Node;
@@ -103,14 +105,14 @@ async fn state(node: &Node) -> v1::StatusResponse {
     };
     zones::add(&cluster, leads, &mut out);
     let archived = archive.status();
-    let (mut lag_ms, mut needed) = (Some(0), (0, 0));
+    let (mut lag_ms, mut needed) = (Some(0), NeededLog::default());
     if let Some(store) = driver.store() {
         set_position(store, &mut out);
         let early = Some(node.service.acks.last(store)).filter(|lsn| leads && *lsn > store.committed().get());
         out.acknowledged_lsn = early.unwrap_or_default().max(driver.acknowledged().get()).0;
         out.archived_lsn = archive.sessions.archived().get().0;
         if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
-            needed = needed_log(store, archiver, archive.sessions.archived().get());
+            needed = NeededLog::of(store, archive, archiver);
             lag_ms = archive_lag_ms(store, archive.sessions.archived().get(), archiver, disk_query).await;
         }
         let damaged = store.damage();
@@ -130,8 +132,9 @@ async fn state(node: &Node) -> v1::StatusResponse {
         lag_ms: lag_ms.unwrap_or(0),
         lag_unknown: lag_ms.is_none(),
         no_base: driver.store().is_some_and(|store| leads && lacks_base(archive, store, &s)),
-        needed_log_bytes: needed.0,
-        needed_log_bytes_max: needed.1,
+        needed_log_bytes: needed.bytes,
+        needed_log_bytes_max: needed.bytes_max,
+        log_bound: needed.bound.into(),
         ..archive_status(archive, s)
     });
     if let Some((status, store)) = out.archive.as_mut().zip(driver.store()).filter(|_| leads) {
@@ -304,19 +307,6 @@ async fn archive_lag_ms(
         }
     };
     Some(age_ms(store, ts))
-}
-
-/// Returns the size of the log that a primary's archiver still needs, and the maximum that is retained for it, in
-/// bytes.
-fn needed_log(store: &Store, archiver: &ArchiveStatus, archived: Lsn) -> (u64, u64) {
-    let needed = match archiver.state {
-        // The archiver is about to find the end of the archive.
-        ArchiverState::Starting if archiver.last_error.is_none() => 0,
-        // The log that it needs has been deleted.
-        ArchiverState::AtGap => 0,
-        _ => store.log().lag_bytes(archived),
-    };
-    (needed, store.log().lag_bytes_max())
 }
 
 fn spare_after_ms(rule: &CommitRule) -> u64 {

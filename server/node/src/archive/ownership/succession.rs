@@ -129,6 +129,16 @@ impl Ownership {
         self.succession(driver).is_none_or(|succession| succession == SuccessionVerdict::Successor)
     }
 
+    /// Whether this restored node is a trial, or has seen its old cluster write since the restore.
+    pub(in crate::archive) fn runs_beside_old_cluster(&self, driver: &Driver) -> bool {
+        matches!(
+            self.succession(driver),
+            Some(
+                SuccessionVerdict::Trial | SuccessionVerdict::Undecided(WaitReason::Stop(_) | WaitReason::Decision(_))
+            )
+        )
+    }
+
     /// Whether the data may be a test restore: it is not the successor, and no operator has said that it replaces the old cluster.
     pub(crate) fn may_be_test(&self, driver: &Driver) -> bool {
         !self.is_settled(driver) && self.decision(driver) == OperatorDecision::None

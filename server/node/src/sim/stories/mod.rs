@@ -6,6 +6,7 @@ mod promotions;
 mod regions;
 mod reports;
 mod restored_modes;
+mod retained_log;
 mod stops;
 mod takeovers;
 mod zones;
