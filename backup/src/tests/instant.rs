@@ -10,7 +10,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::clock::SimClock;
 use mainstay_engine::exec::Progress;
 use mainstay_engine::fs::sim::SimFs;
-use mainstay_engine::fs::{Fs, OpenMode};
+use mainstay_engine::fs::{Fs, OpenMode, write_atomic};
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::{CheckpointFiles, manifest_tables};
@@ -346,6 +346,34 @@ async fn only_a_node_whose_fetching_fails_for_seconds_is_stalled() {
     damage(&restored.bucket, &name, 4).await;
     restored.until_fetched().await;
     assert!(remote.is_complete() && !remote.is_stalled());
+}
+
+#[tokio::test]
+async fn the_reserved_space_goes_only_to_a_transfer() {
+    let restored = Restored::new().await;
+    let fs = SimFs::new(1);
+    let clock = SimClock::new(CommitTs(1));
+    let (env, _) = Env::sim(Arc::clone(&fs), Arc::clone(&clock), 1);
+    let tables = restored.dir().join("tables");
+    fs.prepare_dir(&tables).unwrap();
+    write_atomic(&*fs, &tables, "REMOTE", &std::fs::read(tables.join("REMOTE")).unwrap()).unwrap();
+    fs.set_room(&tables, 1 << 20);
+    for name in names(&restored.bucket, "sst").await {
+        remove(&restored.bucket, &name).await;
+    }
+    let remote = RemoteTables::open(&env, &restored.dir(), |_| Ok(repository(&restored.bucket))).unwrap().unwrap();
+    let reserved = || (1 << 20) - remote.free_bytes(&tables).unwrap();
+    let missing = remote.remaining().unwrap().bytes;
+    let _fetching = remote.fetch();
+    while !remote.is_stalled() {
+        clock.advance(Duration::from_secs(5));
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(reserved(), missing);
+    for (transferred, left) in [(100, missing - 100), (2 * missing, 0), (0, missing)] {
+        remote.set_transferred_bytes(transferred);
+        assert_eq!(reserved(), left);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -104,6 +104,7 @@ impl Driver {
     /// Removes the tables of an interrupted transfer once they are not needed, unless another transfer is running.
     pub(super) async fn discard_incoming(&self) {
         let Some(tables) = Arc::clone(&self.receiving).try_lock_owned().ok().filter(|t| t.may_exist()) else { return };
+        self.set_transferred_bytes(0);
         if let Err(e) = blocking(move || tables.discard()).await {
             tracing::debug!(error = %e, "cannot remove the tables of an interrupted transfer");
         }

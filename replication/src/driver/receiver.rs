@@ -83,7 +83,7 @@ impl TransferReceiver {
         let (done, total) = (size(&self.tables.list()), size(wanted));
         let needed = (total - done).saturating_add(settings.options.segment_bytes);
         // A file system that does not say is taken to have enough space.
-        if let Ok(free) = env.fs.free_bytes(&settings.dir)
+        if let Some(free) = self.driver.space_for_transfer()
             && free < needed
         {
             let (needed, free) = (needed >> 20, free >> 20);
@@ -111,6 +111,7 @@ impl TransferReceiver {
             self.driver.replace_trouble(trouble.as_deref(), Some(&again));
         }
         *self.driver.slow_phase.lock() = Some(SlowPhase::Transfer { done, total });
+        self.driver.set_transferred_bytes(done);
         Ok(())
     }
 
@@ -177,6 +178,7 @@ impl TransferReceiver {
                     requests.extend(writer.write(&data)?);
                     if let Some(SlowPhase::Transfer { done, .. }) = &mut *self.driver.slow_phase.lock() {
                         *done += data.len() as u64;
+                        self.driver.set_transferred_bytes(*done);
                     }
                     if writer.left() > 0 {
                         Some(writer)

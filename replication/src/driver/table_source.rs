@@ -37,6 +37,13 @@ pub trait TableSource: Send + Sync + fmt::Debug + 'static {
     /// Where the tables of this node are. Once they are local, they stay so.
     fn state(&self) -> TableState;
 
+    /// Returns the free disk space, including what is reserved for the tables that are not fetched yet. `None` if it is not known.
+    /// May block.
+    fn free_bytes_with_reserved(&self, dir: &Path) -> Option<u64>;
+
+    /// Says how much of the disk the tables of a transfer take. They replace those that are not fetched, so they use the reserved space.
+    fn set_transferred_bytes(&self, bytes: u64);
+
     /// On a primary: the ID of the base backup that empty nodes may use. May block.
     fn base_to_offer(&self, store: &Store) -> Option<u128>;
 
@@ -63,6 +70,22 @@ pub trait TableSource: Send + Sync + fmt::Debug + 'static {
 impl Driver {
     pub(super) fn table_state(&self) -> TableState {
         self.settings.table_source.as_ref().map_or(TableState::Local, |source| source.state())
+    }
+
+    /// Returns the disk space that a transfer may use, if it is known. A download that makes progress keeps what it needs. Blocks.
+    pub(super) fn space_for_transfer(&self) -> Option<u64> {
+        let dir = &self.settings.dir;
+        match &self.settings.table_source {
+            Some(source) if source.state() == TableState::Stalled => source.free_bytes_with_reserved(dir),
+            _ => self.env.fs.free_bytes(dir).ok(),
+        }
+    }
+
+    /// Records how much of the disk the tables of a transfer take.
+    pub(super) fn set_transferred_bytes(&self, bytes: u64) {
+        if let Some(source) = &self.settings.table_source {
+            source.set_transferred_bytes(bytes);
+        }
     }
 
     pub(super) async fn base_to_offer(&self, store: &Arc<Store>) -> Option<u128> {

@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::Env;
@@ -74,6 +75,8 @@ struct Inner {
     /// The tables that are not local, and their links in checkpoints.
     tables: Mutex<BTreeMap<PathBuf, Arc<RemoteTable>>>,
     progress: Mutex<Progress>,
+    /// The part of the reserved space that a transfer has taken.
+    transferred: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -116,7 +119,9 @@ impl RemoteTables {
         let dir = dir.join("tables");
         let tables = Mutex::new(tables);
         let progress = Mutex::new(Progress { advanced: env.clock.monotonic(), ..Progress::default() });
-        Ok(Self { inner: Arc::new(Inner { env: env.clone(), dir, reader, tables, progress }) })
+        Ok(Self {
+            inner: Arc::new(Inner { env: env.clone(), dir, reader, tables, progress, transferred: AtomicU64::new(0) }),
+        })
     }
 
     /// Returns what is not fetched yet, or `None` if all tables are local.
@@ -150,6 +155,11 @@ impl RemoteTables {
     #[must_use]
     pub fn is_stalled(&self) -> bool {
         self.is_waiting() && self.error().is_some() && !self.is_complete()
+    }
+
+    /// Records how much of the disk a transfer takes that would replace all tables. It takes the reserved space first.
+    pub fn set_transferred_bytes(&self, bytes: u64) {
+        self.inner.transferred.store(bytes, Ordering::Relaxed);
     }
 
     /// Whether fetching has made no progress for some seconds.
@@ -269,8 +279,13 @@ impl Fs for RemoteTables {
         self.fs().modified(path)
     }
 
-    /// The space for the remaining tables is not free, unless the node must get them from another node.
+    /// The space for the remaining tables is not free, even while the repository is down.
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        Ok(self.fs().free_bytes(path)?.saturating_sub(if self.is_stalled() { 0 } else { self.left().1 }))
+        let reserved = self.left().1.saturating_sub(self.inner.transferred.load(Ordering::Relaxed));
+        Ok(self.fs().free_bytes(path)?.saturating_sub(reserved))
+    }
+
+    fn open_files_max(&self) -> u64 {
+        self.fs().open_files_max()
     }
 }

@@ -36,6 +36,10 @@ pub(super) struct Repository {
     /// The method of [`TableSource`] that fails.
     fails: &'static str,
     declined: Vec<String>,
+    /// Whether a disk is full even with the space that is reserved for its tables.
+    is_disk_full: bool,
+    /// What each node has last said about the size of its transfer.
+    transferred: BTreeMap<u64, u64>,
 }
 
 /// One node's view of the shared repository.
@@ -86,6 +90,14 @@ impl Source {
 impl TableSource for Source {
     fn state(&self) -> TableState {
         self.with(|r| r.states.get(&self.1).copied()).unwrap_or(TableState::Local)
+    }
+
+    fn free_bytes_with_reserved(&self, _: &Path) -> Option<u64> {
+        self.with(|r| r.is_disk_full.then_some(0))
+    }
+
+    fn set_transferred_bytes(&self, bytes: u64) {
+        self.with(|r| r.transferred.insert(self.1, bytes));
     }
 
     fn base_to_offer(&self, _: &Store) -> Option<u128> {
@@ -247,6 +259,22 @@ fn a_primary_that_cannot_fetch_hands_over_to_a_complete_node_and_takes_a_full_tr
 }
 
 #[test]
+fn a_transfer_that_replaces_a_stalled_download_uses_its_reserved_space() {
+    play(async {
+        let (w, primary) = cluster(3).await;
+        let stalled = primary % 3 + 1;
+        w.repository.lock().is_disk_full = true;
+        w.repository.lock().states.insert(stalled, TableState::Stalled);
+        sleep(ms(20_000)).await;
+        assert!(w.repository.lock().states.contains_key(&stalled), "the transfer has ignored the free space");
+        w.repository.lock().is_disk_full = false;
+        let has_told = || w.repository.lock().transferred.get(&stalled).is_some_and(|bytes| *bytes > 0);
+        w.until("the use of the reserved space", || has_told().then_some(())).await;
+        w.until("the transfer", || (!w.repository.lock().states.contains_key(&stalled)).then_some(())).await;
+    });
+}
+
+#[test]
 fn an_outage_of_the_repository_causes_no_hand_over_and_leaves_no_trouble() {
     play(async {
         let (w, primary) = cluster(3).await;
@@ -270,5 +298,6 @@ fn an_outage_of_the_repository_causes_no_hand_over_and_leaves_no_trouble() {
             assert_eq!(w.driver(n).unwrap().role.borrow().trouble, None);
             assert!(!w.fs(n).exists(&Path::new(DIR).join("incoming")).unwrap());
         }
+        assert!(w.repository.lock().transferred.values().all(|bytes| *bytes == 0));
     });
 }

@@ -92,6 +92,16 @@ impl TableSource for RepositoryTables {
         }
     }
 
+    fn free_bytes_with_reserved(&self, dir: &Path) -> Option<u64> {
+        self.host.env.fs.free_bytes(dir).ok()
+    }
+
+    fn set_transferred_bytes(&self, bytes: u64) {
+        if let Some(remote) = &self.remote {
+            remote.set_transferred_bytes(bytes);
+        }
+    }
+
     fn base_to_offer(&self, store: &Store) -> Option<u128> {
         let recovery = begun_recovery(store)?;
         let age = Duration::from_micros(self.host.now_us().saturating_sub(recovery.ended_us));
