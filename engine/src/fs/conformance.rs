@@ -8,7 +8,11 @@ use super::{Blocks, DIRECT_BYTES, File, Fs, OpenMode, read_exact_at, read_file, 
 #[test]
 fn the_real_file_system_conforms() {
     let dir = tempfile::tempdir().unwrap();
-    conform(&super::os::OsFs::new(), dir.path());
+    let fs = super::os::OsFs::new();
+    conform(&fs, dir.path());
+    if crate::system::allows_mapped_writes(&tempfile::tempfile().unwrap()) {
+        windows(&fs, &dir.path().join("windows"));
+    }
 }
 
 #[cfg(feature = "sim")]
@@ -19,14 +23,16 @@ fn the_simulated_file_system_conforms() {
         fs.set_short_reads(seed % 2 == 1);
         fs.create_dir_all(Path::new("/some/root")).unwrap();
         conform(&*fs, Path::new("/some/root"));
+        windows(&*fs, Path::new("/windows"));
+        for kind in [super::sim::CopyOnWrite::Optional, super::sim::CopyOnWrite::Always] {
+            fs.set_copy_on_write(kind);
+            copy_on_write(&*fs, Path::new(&format!("/{kind:?}")));
+        }
     }
 }
 
 fn conform(fs: &dyn Fs, root: &Path) {
     reads_and_writes(fs, &root.join("bytes"));
-    if crate::system::SYNCS_MAPPED_PAGES {
-        windows(fs, &root.join("windows"));
-    }
     if crate::system::DIRECT_WRITES.is_some() {
         direct(fs, &root.join("direct"));
     }
@@ -35,6 +41,7 @@ fn conform(fs: &dyn Fs, root: &Path) {
     links(fs, &root.join("links"));
     directories(fs, &root.join("dirs"));
     locks(fs, &root.join("locks"));
+    copy_on_write(fs, &root.join("copies"));
 }
 
 fn kind<T: std::fmt::Debug>(r: std::io::Result<T>) -> ErrorKind {
@@ -203,4 +210,16 @@ fn locks(fs: &dyn Fs, dir: &Path) {
     assert_eq!(fs.list(dir).unwrap(), ["lock", "other"]);
     drop((again, other));
     assert_eq!(kind(fs.lock(&dir.join("no/lock"))), ErrorKind::NotFound);
+}
+
+fn copy_on_write(fs: &dyn Fs, dir: &Path) {
+    assert_eq!(kind(fs.turn_off_copy_on_write(dir)), ErrorKind::NotFound);
+    fs.create_dir_all(dir).unwrap();
+    let is_copied = |name| fs.open(&dir.join(name), OpenMode::Read).unwrap().is_copy_on_write();
+    create(fs, &dir.join("old"), b"data");
+    let was_copied = is_copied("old");
+    let is_off = fs.turn_off_copy_on_write(dir).is_ok();
+    create(fs, &dir.join("new"), b"data");
+    assert_eq!((is_copied("old"), is_copied("new")), (was_copied, !is_off));
+    assert_eq!(fs.turn_off_copy_on_write(&dir.join("old")).is_ok(), !was_copied, "the file is not empty");
 }

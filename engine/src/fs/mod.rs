@@ -74,6 +74,11 @@ pub trait File: Send + Sync + Debug {
         true
     }
 
+    /// Whether overwriting the file needs new space, and so fails on a full disk. See [`Fs::turn_off_copy_on_write`].
+    fn is_copy_on_write(&self) -> bool {
+        false
+    }
+
     /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
@@ -137,6 +142,16 @@ pub trait Fs: Send + Sync + Debug {
     /// # Errors
     /// An error of the operating system.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
+
+    /// Makes sure that an empty file, or each future file of a directory, is overwritten in place. Most file systems do
+    /// that anyway. Files that already have content do not change.
+    ///
+    /// # Errors
+    /// `Unsupported` if copy-on-write stays on, as on ZFS, or another error of the operating system.
+    fn turn_off_copy_on_write(&self, path: &Path) -> io::Result<()> {
+        let _ = path;
+        Ok(())
+    }
 
     /// Renames a file or directory, and replaces `to` if it exists. Durable after [`Fs::sync_dir`] of both parents.
     ///

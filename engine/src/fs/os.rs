@@ -140,6 +140,10 @@ impl File for OsFile {
         Ok(self.0.metadata()?.len())
     }
 
+    fn is_copy_on_write(&self) -> bool {
+        crate::system::is_copy_on_write(&self.0)
+    }
+
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.0.set_len(len)
     }
@@ -194,6 +198,10 @@ impl Fs for OsFs {
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+    }
+
+    fn turn_off_copy_on_write(&self, path: &Path) -> io::Result<()> {
+        crate::system::turn_off_copy_on_write(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

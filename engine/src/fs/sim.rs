@@ -30,6 +30,7 @@ mod stall;
 #[cfg(test)]
 mod tests;
 
+pub use disk::CopyOnWrite;
 pub use faults::{FaultKind, OpClass, SimError, is_simulated_crash};
 pub use stall::Stall;
 use stall::StallGate;
@@ -121,7 +122,8 @@ impl SimFs {
     }
 
     /// Makes the `n`-th call since the disk was created fail. The first one is number 1. All calls of [`Fs`] and
-    /// [`File`] count, except `len`, `exists`, `modified`, `free_bytes` and calls during a power failure.
+    /// [`File`] count, except `len`, `exists`, `modified`, `free_bytes`, those about copy-on-write, and calls during a
+    /// power failure.
     pub fn fail_at_io(&self, n: u64, kind: FaultKind) {
         self.0.disk().faults.plan(n, kind);
     }
@@ -201,6 +203,11 @@ impl SimFs {
     #[must_use]
     pub fn allocated(&self) -> u64 {
         self.0.disk().allocated()
+    }
+
+    /// Sets whether overwriting a file needs free space. Existing files stay as they are.
+    pub fn set_copy_on_write(&self, kind: CopyOnWrite) {
+        self.0.disk().set_copy_on_write(kind);
     }
 
     /// Sets whether the file system supports direct writes.
@@ -313,6 +320,10 @@ impl File for SimFile {
         self.0.disk(false)?.len(self.0.ino)
     }
 
+    fn is_copy_on_write(&self) -> bool {
+        self.0.shared.disk().is_copy_on_write(self.0.ino)
+    }
+
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.0.disk(true)?.call_whole(OpClass::Write, |disk| disk.set_len(self.0.ino, len))
     }
@@ -399,6 +410,12 @@ impl Fs for SimFs {
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
         self.0.disk().call_whole(OpClass::Name, |disk| disk.make_dirs(path))
+    }
+
+    fn turn_off_copy_on_write(&self, path: &Path) -> io::Result<()> {
+        let mut disk = self.0.disk();
+        disk.powered()?;
+        disk.turn_off_copy_on_write(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {

@@ -32,7 +32,7 @@ impl MappedWindow {
     /// Maps a range of a file. Returns `None` if the file system does not support mapped files.
     #[expect(unsafe_code, reason = "creating a mapping is unsafe; see the comment inside")]
     pub(super) fn new(file: &fs::File, from: u64, len: usize) -> io::Result<Option<Self>> {
-        if !system::SYNCS_MAPPED_PAGES {
+        if !system::allows_mapped_writes(file) {
             return Ok(None);
         }
         let start = from / ALIGN * ALIGN;

@@ -194,8 +194,9 @@ mod tests {
             }
             println!("{directs} times direct");
             let used = lock(&log.shared.premapper.state).taken;
+            let has_windows = crate::system::allows_mapped_writes(&tempfile::tempfile().unwrap());
             assert!(
-                used > 8 || segment_bytes < 1 << 20 || cfg!(not(unix)),
+                used > 8 || segment_bytes < 1 << 20 || !has_windows,
                 "seed {seed}: {used} windows made ahead were used"
             );
             assert!(bodies(&log) == all, "seed {seed}");

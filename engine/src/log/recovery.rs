@@ -80,7 +80,12 @@ pub(super) fn open(
     walk.segments(found)?;
     walk.check_end(known_durable.max(base.lsn))?;
     walk.spares = names.iter().filter(|n| segment::is_spare_name(n)).map(|n| log_dir.join(n)).collect();
-    walk.repair(options, dir)
+    // An overwrite that needs new space would stop the log on a full disk. If this fails, the log still works, and
+    // `doctor` warns.
+    let _ = env.fs.turn_off_copy_on_write(&log_dir);
+    let (log, recovered) = walk.repair(options, dir)?;
+    log.shared.leave_copy_on_write()?;
+    Ok((log, recovered))
 }
 
 /// Maximum number of released segments kept for reuse: about as many as one flush releases, since a record can take

@@ -178,11 +178,12 @@ impl BlankSegment {
         Ok(Self { seq, path, file, bytes, step: PreparationStep::Fill(0) })
     }
 
-    /// Prepares the released segment `spare` for reuse. Returns `None` if its size is different.
+    /// Prepares the released segment `spare` for reuse. Returns `None` if its size is different, or if it has
+    /// copy-on-write, so that it reserves no space.
     pub(super) fn of_spare(env: &Env, log_dir: &Path, seq: u64, bytes: u64, spare: PathBuf) -> Result<Option<Self>> {
         let io = |e| Error::io("open", &spare, e);
         let file = env.fs.open(&spare, OpenMode::Write).map_err(io)?;
-        let fits = file.len().map_err(io)? == bytes;
+        let fits = file.len().map_err(io)? == bytes && !file.is_copy_on_write();
         Ok(fits.then(|| Self { seq, path: path(log_dir, seq), file, bytes, step: PreparationStep::Adopt(spare) }))
     }
 

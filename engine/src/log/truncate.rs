@@ -134,8 +134,12 @@ impl SharedLog {
         if lsn < committed && !planted(Bug::CutBelowCommit) {
             return Err(Error::BelowCommit { asked: lsn, committed });
         }
-        let _leading = GroupCommitGuard::new(self, self.gate.acquire(&*self.env.clock));
-        self.truncate_exclusively(lsn, committed, acknowledged)
+        let leading = GroupCommitGuard::new(self, self.gate.acquire(&*self.env.clock));
+        let tail = self.truncate_exclusively(lsn, committed, acknowledged)?;
+        drop(leading);
+        // The log may have returned to an older segment.
+        self.leave_copy_on_write()?;
+        Ok(tail)
     }
 
     pub(super) fn save_above(self: &Arc<Self>, lsn: Lsn, committed: bool) -> Result<Option<CutTail>> {

@@ -319,6 +319,24 @@ impl SharedLog {
         self.step().map(drop)
     }
 
+    /// Continues in a new segment if the current one has copy-on-write and a new one would not. An older release or a
+    /// copy of the directory leaves such segments. Fails only if the log has stopped.
+    pub(super) fn leave_copy_on_write(&self) -> Result<()> {
+        let current = Arc::clone(&lock(&self.head).segment);
+        if !current.file.is_copy_on_write() || self.env.fs.turn_off_copy_on_write(&self.log_dir).is_err() {
+            return Ok(());
+        }
+        let mut preparation = lock(&self.preparation);
+        if preparation.blank.is_none() {
+            // The sizer does not know yet whether this is the small log of a database.
+            let created = BlankSegment::create(&self.env, &self.log_dir, preparation.next_seq, current.bytes);
+            preparation.blank = created.ok();
+        }
+        drop(preparation);
+        // Without space for another segment, the current one is still usable.
+        self.begin_segment().or_else(|_| self.check_stopped())
+    }
+
     pub(super) fn step(&self) -> Result<Progress> {
         self.check_stopped()?;
         if lock(&self.head).pending.is_empty() && self.durable.get() >= self.appended.get() {

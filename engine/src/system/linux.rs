@@ -2,10 +2,11 @@
 
 use std::fs::File;
 use std::io::{self, IoSliceMut};
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use memmap2::{Advice, MmapMut};
-use rustix::fs::OFlags;
+use rustix::fs::{FsWord, IFlags, OFlags, fstatfs, ioctl_getflags, ioctl_setflags};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use rustix::thread::futex::{self, Flags};
 use rustix::time::ClockId;
@@ -16,8 +17,45 @@ pub(crate) const CLOCK: ClockId = ClockId::Boottime;
 pub(crate) const DATA_LOSS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::UCLEAN];
 /// The flags for writes that bypass the page cache, and are durable when they return.
 pub(crate) const DIRECT_WRITES: Option<OFlags> = Some(OFlags::DIRECT.union(OFlags::DSYNC));
-/// Whether the sync of a file includes what was written through mapped memory.
-pub(crate) const SYNCS_MAPPED_PAGES: bool = true;
+
+/// The types of the file systems that copy on write. Only btrfs has a flag that turns this off.
+const BTRFS: FsWord = 0x9123_683e;
+const BCACHEFS: FsWord = 0xca45_1a4e;
+const ZFS: FsWord = 0x2fc1_2fc1;
+/// `FS_NOCOMP_FL`, which `rustix` does not name.
+const NO_COMPRESSION: IFlags = IFlags::from_bits_retain(0x400);
+
+fn file_system(file: &File) -> Option<FsWord> {
+    fstatfs(file).ok().map(|found| found.f_type)
+}
+
+/// Whether overwriting a file needs new space. For a directory, the answer applies to the files that are created in it.
+pub(crate) fn is_copy_on_write(file: &File) -> bool {
+    match file_system(file) {
+        Some(BTRFS) => !ioctl_getflags(file).is_ok_and(|flags| flags.contains(IFlags::NOCOW)),
+        Some(BCACHEFS | ZFS) => true,
+        _ => false,
+    }
+}
+
+/// Turns copy-on-write off for an empty file, or for the future files of a directory, as `chattr +C` does.
+#[expect(clippy::disallowed_methods, reason = "this is a part of the real file system")]
+pub(crate) fn turn_off_copy_on_write(path: &Path) -> io::Result<()> {
+    let file = File::open(path)?;
+    if is_copy_on_write(&file) && file_system(&file) == Some(BTRFS) {
+        // Compression needs copy-on-write, and btrfs refuses to change both flags in one call.
+        let flags = ioctl_getflags(&file)?.difference(IFlags::COMPRESSED | NO_COMPRESSION);
+        ioctl_setflags(&file, flags)?;
+        ioctl_setflags(&file, flags | IFlags::NOCOW)?;
+    }
+    if is_copy_on_write(&file) { Err(io::ErrorKind::Unsupported.into()) } else { Ok(()) }
+}
+
+/// Whether a file may be written through mapped memory. A sync includes such writes on Linux. But on a full disk, older
+/// versions of btrfs answer them with `SIGBUS`, even without copy-on-write (see the test generic/211 of xfstests).
+pub(crate) fn allows_mapped_writes(file: &File) -> bool {
+    file_system(file) != Some(BTRFS)
+}
 
 /// Raises the niceness of this thread.
 pub(crate) fn lower_priority(nice: i32) {

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::path::Path;
 use std::sync::{Condvar, Mutex, PoisonError};
 
 use memmap2::MmapMut;
@@ -12,8 +13,20 @@ use rustix::time::ClockId;
 pub(crate) const CLOCK: ClockId = ClockId::Monotonic;
 pub(crate) const DATA_LOSS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
 pub(crate) const DIRECT_WRITES: Option<OFlags> = None;
+
+/// Returns false, because POSIX cannot tell.
+pub(crate) fn is_copy_on_write(_: &File) -> bool {
+    false
+}
+
+pub(crate) fn turn_off_copy_on_write(_: &Path) -> io::Result<()> {
+    Ok(())
+}
+
 /// POSIX syncs mapped pages only with `msync`, so the log uses normal writes \[I3\].
-pub(crate) const SYNCS_MAPPED_PAGES: bool = false;
+pub(crate) fn allows_mapped_writes(_: &File) -> bool {
+    false
+}
 
 /// Does nothing, because the niceness would apply to the whole process.
 pub(crate) fn lower_priority(_: i32) {}

@@ -9,6 +9,7 @@
 )]
 
 mod clock;
+mod copy_on_write;
 mod cost;
 mod create;
 mod damage;

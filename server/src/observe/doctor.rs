@@ -1,9 +1,9 @@
 //! `mainstay doctor`: checks a machine before a node runs on it. It tests the configuration that `mainstay server` would
 //! use with the same flags, and says how to fix what it finds. It leaves nothing behind.
 
+use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -111,8 +111,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: DoctorArgs) -> anyhow::Result
     findings.extend(data.problem);
     if let Some(dir) = data.measurable {
         findings.push(file_system(&dir));
+        findings.extend(copy_on_write(&env, &dir, &config.data));
         findings.push(room(&env, &dir, &config));
-        let measured = spawn_blocking(move || syncs(&env, &dir)).await?;
+        let measured = spawn_blocking(move || with_scratch_file(&env, &dir, |file| measure_syncs(&env, file))).await?;
         findings.push(sync_latency(measured));
     }
     findings.push(open_files());
@@ -210,6 +211,33 @@ fn file_system(dir: &Path) -> Finding {
     }
 }
 
+/// Warns if the log of `data` would keep copy-on-write. `existing` is `data` or its closest parent that exists.
+fn copy_on_write(env: &Env, existing: &Path, data: &Path) -> Option<Finding> {
+    // The log may have a file system of its own.
+    let log = data.join("log");
+    let dir = if env.fs.exists(&log).unwrap_or(false) { &log } else { existing };
+    // The check of the syncs reports a disk that cannot be written.
+    let is_copied = with_scratch_file(env, dir, |file| Ok(file.is_copy_on_write())).ok()?;
+    is_copied.then(|| {
+        Finding::warning(
+            "copy-on-write",
+            format!("it cannot be turned off in {}, so a full disk can end the node", dir.display()),
+            "keep other programs and snapshots from filling this disk, or use ext4, XFS or btrfs",
+        )
+    })
+}
+
+/// Runs `test` on a new file in `dir` that is set up like a segment of the log, and removes the file.
+fn with_scratch_file<T>(env: &Env, dir: &Path, test: impl FnOnce(&dyn File) -> io::Result<T>) -> io::Result<T> {
+    let path = dir.join(format!(".mainstay-doctor-{:016x}", env.rng.next_u64()));
+    let file = env.fs.open(&path, OpenMode::CreateNew)?;
+    // The log goes on after this error, too.
+    let _ = env.fs.turn_off_copy_on_write(&path);
+    let result = test(&*file);
+    env.fs.remove_file(&path)?;
+    result
+}
+
 fn room(env: &Env, dir: &Path, config: &Config) -> Finding {
     const CHECK: &str = "disk space";
     let needed = config.retained_log_bytes + config.disk_reserve + config.segment_bytes;
@@ -229,15 +257,7 @@ fn room(env: &Env, dir: &Path, config: &Config) -> Finding {
 }
 
 /// Measures how long syncs take, in the way that the log does them. Returns the sorted times.
-fn syncs(env: &Env, dir: &Path) -> std::io::Result<Vec<Duration>> {
-    let path = dir.join(format!(".mainstay-doctor-{:016x}", env.rng.next_u64()));
-    let file = env.fs.open(&path, OpenMode::CreateNew)?;
-    let measured = measure_syncs(env, &file);
-    env.fs.remove_file(&path)?;
-    measured
-}
-
-fn measure_syncs(env: &Env, file: &Arc<dyn File>) -> std::io::Result<Vec<Duration>> {
+fn measure_syncs(env: &Env, file: &dyn File) -> io::Result<Vec<Duration>> {
     let begun = env.clock.monotonic();
     let mut times = Vec::new();
     // As in the log, the file has its full length before the first record.
@@ -257,7 +277,7 @@ fn measure_syncs(env: &Env, file: &Arc<dyn File>) -> std::io::Result<Vec<Duratio
     Ok(times)
 }
 
-fn sync_latency(measured: std::io::Result<Vec<Duration>>) -> Finding {
+fn sync_latency(measured: io::Result<Vec<Duration>>) -> Finding {
     const CHECK: &str = "sync latency";
     let times = match measured {
         Ok(times) => times,
@@ -470,7 +490,27 @@ fn protection(BucketProtection { versioning, lock_end }: BucketProtection, now_u
 
 #[cfg(test)]
 mod tests {
+    use mainstay_engine::CommitTs;
+    use mainstay_engine::clock::SimClock;
+    use mainstay_engine::fs::sim::{CopyOnWrite, SimFs};
+
     use super::*;
+
+    #[test]
+    fn copy_on_write_is_a_warning_only_if_it_cannot_be_turned_off() {
+        let data = Path::new("/data");
+        let of = |kind| {
+            let fs = SimFs::new(1);
+            fs.prepare_dir(&data.join("log")).unwrap();
+            fs.set_copy_on_write(kind);
+            let (env, _) = Env::sim(fs.clone(), SimClock::new(CommitTs(1)), 1);
+            let finding = copy_on_write(&env, data, data);
+            assert_eq!(fs.files(), Vec::<PathBuf>::new());
+            finding.map(|finding| finding.result)
+        };
+        let kinds = [CopyOnWrite::Never, CopyOnWrite::Optional, CopyOnWrite::Always];
+        assert_eq!(kinds.map(of), [None, None, Some(Grade::Warning)]);
+    }
 
     #[test]
     fn slow_syncs_are_a_warning_and_very_slow_ones_a_problem() {

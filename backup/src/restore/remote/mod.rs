@@ -215,6 +215,10 @@ impl Fs for RemoteTables {
         self.fs().create_dir_all(path)
     }
 
+    fn turn_off_copy_on_write(&self, path: &Path) -> io::Result<()> {
+        self.fs().turn_off_copy_on_write(path)
+    }
+
     /// A table that replaces another one was verified by the engine, so it is local from now on.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.fs().rename(from, to)?;

@@ -29,6 +29,8 @@ pub(super) struct FileContent {
     allocated: Vec<bool>,
     /// Number of allocated sectors. Each write to a disk with a capacity needs this count.
     sectors: u64,
+    /// Whether a write needs a free sector for each one that it overwrites. The old sectors are free afterward.
+    pub(super) is_copy_on_write: bool,
 }
 
 impl FileContent {
@@ -49,7 +51,7 @@ impl FileContent {
     pub(super) fn fitting(&self, offset: usize, len: usize, room: u64) -> usize {
         let mut sectors_left = room / SECTOR as u64;
         for piece in pieces(offset, len) {
-            if !self.allocated.get(piece.start / SECTOR).copied().unwrap_or(false) {
+            if self.is_copy_on_write || !self.allocated.get(piece.start / SECTOR).copied().unwrap_or(false) {
                 if sectors_left == 0 {
                     return piece.start - offset;
                 }

@@ -22,6 +22,17 @@ const DIRS_KEPT: usize = 16;
 /// Size of the disk in bytes if a test does not set one.
 const UNSIZED: u64 = 1 << 40;
 
+/// Whether a file system needs free space to overwrite a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum CopyOnWrite {
+    /// It overwrites in place, like ext4 and XFS.
+    Never,
+    /// It copies unless that was turned off for the file or its directory, like btrfs.
+    Optional,
+    /// It always copies, like ZFS.
+    Always,
+}
+
 #[derive(Clone, Debug, Default, Hash)]
 struct Inode {
     content: FileContent,
@@ -45,6 +56,9 @@ pub(super) struct Disk {
     capacity: u64,
     /// Number of writes that did not fit.
     full: u64,
+    copy_on_write: CopyOnWrite,
+    /// The directories for which copy-on-write was turned off.
+    in_place_dirs: BTreeSet<Ino>,
     short_reads: bool,
     direct: bool,
     interruptions: bool,
@@ -70,6 +84,8 @@ impl Disk {
             crashes: 0,
             capacity: UNSIZED,
             full: 0,
+            copy_on_write: CopyOnWrite::Never,
+            in_place_dirs: BTreeSet::new(),
             short_reads: false,
             direct: true,
             interruptions: false,
@@ -293,6 +309,24 @@ impl Disk {
         Ok(self.inode(ino)?.content.len() as u64)
     }
 
+    pub(super) fn is_copy_on_write(&self, ino: Ino) -> bool {
+        match self.files.get(&ino) {
+            Some(file) => file.content.is_copy_on_write,
+            None => self.copy_on_write != CopyOnWrite::Never && !self.in_place_dirs.contains(&ino),
+        }
+    }
+
+    pub(super) fn turn_off_copy_on_write(&mut self, path: &Path) -> io::Result<()> {
+        let ino = self.names.resolve(path)?;
+        if self.copy_on_write == CopyOnWrite::Optional {
+            match self.files.get_mut(&ino) {
+                Some(file) => file.content.is_copy_on_write &= file.content.len() > 0,
+                None => _ = self.in_place_dirs.insert(ino),
+            }
+        }
+        if self.is_copy_on_write(ino) { Err(io::ErrorKind::Unsupported.into()) } else { Ok(()) }
+    }
+
     pub(super) fn set_modified_us(&mut self, ino: Ino, time_us: Option<u64>) -> io::Result<()> {
         self.inode(ino).map(|inode| inode.modified_us = time_us)
     }
@@ -420,6 +454,10 @@ impl Disk {
         self.capacity = bytes;
     }
 
+    pub(super) const fn set_copy_on_write(&mut self, kind: CopyOnWrite) {
+        self.copy_on_write = kind;
+    }
+
     pub(super) const fn has_direct(&self) -> bool {
         self.direct
     }
@@ -482,7 +520,9 @@ impl Disk {
 
     fn create(&mut self, dir: Ino, name: String) -> Ino {
         let ino = self.names.new_ino();
-        self.files.insert(ino, Inode::default());
+        let mut inode = Inode::default();
+        inode.content.is_copy_on_write = self.is_copy_on_write(dir);
+        self.files.insert(ino, inode);
         self.names.set(dir, name, ino);
         ino
     }
