@@ -2,7 +2,8 @@
 //!
 //! It is replaced atomically and synced before any message relies on it. It outlives the node's data. A damaged file is
 //! refused, because a node that forgets a vote could let two primaries exist. A node has to vote on a full disk, too, so the
-//! blocks of the last but one version are kept for the next one.
+//! blocks of the last but one version are kept for the next one. A file system with copy-on-write cannot overwrite them, so
+//! there each vote frees the space of another file first.
 
 use std::path::Path;
 
@@ -18,8 +19,10 @@ use crate::rule::{DiskId, NodeId};
 const NAME: &str = mainstay_engine::directory::PROMISE;
 /// File name of an old version of the promise, whose blocks the next version reuses.
 const NEXT: &str = "PROMISE.tmp";
-/// A second name of the current version while it is being replaced.
+/// A second name of the current version while it is being replaced. In between, the file that [`reserve`] writes.
 const PREVIOUS: &str = "PROMISE.old";
+/// Size of that file: whole blocks of any file system, and more than a vote needs.
+const RESERVED_BYTES: u64 = 64 << 10;
 /// The first bytes of the promise file. One byte with the version follows.
 const MAGIC: &[u8; 7] = b"mspromi";
 /// The file version of the first release. It had no configuration: each node was started with the members.
@@ -87,14 +90,14 @@ fn replace(fs: &dyn Fs, dir: &Path, bytes: &[u8]) -> Result<()> {
     let next = dir.join(NEXT);
     let previous = dir.join(PREVIOUS);
     let exists = |path: &Path| fs.exists(path).map_err(|e| Error::io("look for", path, e));
+    if exists(&previous)? {
+        fs.remove_file(&previous).map_err(|e| Error::io("remove", &previous, e))?;
+    }
     let mode = if exists(&next)? { OpenMode::Write } else { OpenMode::CreateNew };
     let file = fs.open(&next, mode).map_err(|e| Error::io("open", &next, e))?;
     let written = file.write_all_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64));
     written.map_err(|e| Error::io("write", &next, e))?;
     file.sync_data().map_err(|e| Error::failed_sync(&next, e))?;
-    if exists(&previous)? {
-        fs.remove_file(&previous).map_err(|e| Error::io("remove", &previous, e))?;
-    }
     // There is none yet when the first version is written.
     let is_kept = fs.hard_link(&path, &previous).is_ok();
     fs.rename(&next, &path).map_err(|e| Error::io("move", &next, e))?;
@@ -103,7 +106,19 @@ fn replace(fs: &dyn Fs, dir: &Path, bytes: &[u8]) -> Result<()> {
         // Only now: the next version must never be written to the file that has the current name after a crash.
         let _ = fs.rename(&previous, &next);
     }
+    if file.is_copy_on_write() {
+        // Without the reserve, only a vote on a full disk fails.
+        let _ = reserve(fs, &previous);
+    }
     Ok(())
+}
+
+/// Takes space that the next vote can free. Turning copy-on-write off would not help: btrfs keeps small files in its
+/// metadata, and needs a free block for each write to them.
+fn reserve(fs: &dyn Fs, path: &Path) -> std::io::Result<()> {
+    // The file system may compress the file.
+    let noise: Vec<u8> = (0..RESERVED_BYTES / 8).flat_map(|n| xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect();
+    fs.open(path, OpenMode::CreateNew)?.write_all_at(&noise, 0)
 }
 
 /// Layout: `magic [7] | version u8 | directory u64 | starts | had data u8 | disk u64 | epoch | primary node (0: none) | primary disk
@@ -249,7 +264,7 @@ mod tests {
 
     use mainstay_engine::CommitTs;
     use mainstay_engine::clock::SimClock;
-    use mainstay_engine::fs::sim::{FaultKind, SimFs};
+    use mainstay_engine::fs::sim::{CopyOnWrite, FaultKind, SimFs};
     use mainstay_engine::fs::write_atomic;
 
     use super::*;
@@ -277,9 +292,10 @@ mod tests {
     fn a_promise_is_whole_after_every_crash() {
         let dir = Path::new("/data");
         let version = |starts| PromiseFile { starts, ..PromiseFile::default() };
-        for (seed, step) in (0..30).flat_map(|seed| (1..60).map(move |step| (seed, step))) {
+        for (seed, step) in (0..40).flat_map(|seed| (1..60).map(move |step| (seed, step))) {
             let fs = SimFs::new(100 * seed + step);
             fs.prepare_dir(dir).unwrap();
+            fs.set_copy_on_write(if seed < 30 { CopyOnWrite::Never } else { CopyOnWrite::Optional });
             let env = Env::sim(Arc::clone(&fs), SimClock::new(CommitTs(1)), 1).0;
             version(1).write(&env, dir).unwrap();
             fs.fail_at_io(fs.io_count() + step, FaultKind::CrashBefore);
@@ -296,6 +312,21 @@ mod tests {
                 version(n).write(&env, dir).unwrap();
                 assert_eq!(PromiseFile::read(&env, dir).unwrap(), Some(version(n)));
             }
+        }
+    }
+
+    #[test]
+    fn a_node_votes_on_a_full_disk_that_copies_on_write() {
+        let dir = Path::new("/data");
+        let version = |starts| PromiseFile { starts, ..PromiseFile::default() };
+        let fs = SimFs::new(1);
+        fs.prepare_dir(dir).unwrap();
+        fs.set_copy_on_write(CopyOnWrite::Optional);
+        let env = Env::sim(Arc::clone(&fs), SimClock::new(CommitTs(1)), 1).0;
+        for n in 1..6 {
+            version(n).write(&env, dir).unwrap();
+            assert_eq!(PromiseFile::read(&env, dir).unwrap(), Some(version(n)));
+            fs.set_capacity(fs.allocated());
         }
     }
 

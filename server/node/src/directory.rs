@@ -18,7 +18,8 @@ const LOCK: &str = NODE_LOCK;
 pub(crate) const AUDIT_FILE: &str = "audit.jsonl";
 
 /// Files that a node writes before it has data.
-const WITHOUT_DATA: [&str; 7] = [LOCK, PROMISE, "PROMISE.tmp", "LOCK", "DISKTEST", "COMMITTED", "events.jsonl"];
+const WITHOUT_DATA: [&str; 8] =
+    [LOCK, PROMISE, "PROMISE.tmp", "PROMISE.old", "LOCK", "DISKTEST", "COMMITTED", "events.jsonl"];
 
 /// Returns true if the directory contains the data of a node, and false if it is absent or empty.
 ///
