@@ -42,7 +42,8 @@ pub(super) fn with_lsns(arguments: impl Iterator<Item = String>, to_lsn: u64, un
     format!("`{}`", words.join(" "))
 }
 
-fn quoted(word: &str) -> String {
+/// Quotes an argument for a shell, also an empty one.
+pub(in crate::data) fn quoted(word: &str) -> String {
     if word.is_empty() { "''".to_owned() } else { shell_word(word) }
 }
 

@@ -40,7 +40,7 @@ use crate::failure::{Hint, usage};
 use crate::notation::Notation;
 use crate::output::{self, OutputFormat};
 use crate::{GlobalArgs, terminate};
-pub(super) use command::series_command;
+pub(super) use command::{quoted, series_command};
 use decide::{Damage, Decision, Difference, Rules, decide};
 use later::LaterWrites;
 use mistake::{Mistake, WriteRange};

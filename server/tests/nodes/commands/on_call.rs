@@ -246,6 +246,26 @@ async fn requests_of_all_protocols_are_counted_also_if_a_replica_forwards_them()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn du_advises_a_command_with_the_separator_that_groups_the_keys() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
+    cluster.start();
+    cluster.whole().await;
+    let keys = (0..1000).map(|n| format!("session-{n}"));
+    cluster.client().write(keys.fold(Write::new(), |write, key| write.put(key, [7; 100]))).await.unwrap();
+    let endpoints = cluster.endpoint_list();
+    for (notation, separator, name) in [(None, "-", "session-"), (Some("--hex"), "2d", "73657373696f6e2d")] {
+        let args = Vec::from_iter(["du", "--endpoints", &endpoints].into_iter().chain(notation));
+        let advised = [&args[..], &["--separator", separator]].concat();
+        let text = succeed(&args);
+        assert!(text.ends_with(&format!("explain 100 %:\n  mainstay {}\n", advised.join(" "))), "{text}");
+        let text = succeed(&advised);
+        assert!(text.contains(&format!(" {name}\n")) && !text.contains("--separator"), "{text}");
+        assert_eq!(json(&args, &[0])["unlisted"], 990);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn du_says_who_retains_the_log() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &["--set", "storage.memory_limit=64MiB"]);

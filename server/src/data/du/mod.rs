@@ -1,5 +1,7 @@
 //! `mainstay du`: list the prefixes and keys that take the most space.
 
+mod separator;
+
 use clap::Args;
 use mainstay_client::{ChildUsage, Error, ErrorKind, UsageRequest, UsageResponse};
 use mainstay_node::codes::Exit;
@@ -73,6 +75,14 @@ pub(crate) async fn run(global: &GlobalArgs, args: DuArgs) -> anyhow::Result<Exi
     }
     let json = mainstay_status::usage::json(&usage, |name, bytes| notation.field(name, bytes));
     output::print(global.output, &json, || text(&usage, source.as_ref(), notation))?;
+    // This needs further requests, so the table does not wait for it.
+    if global.output == OutputFormat::Table {
+        let ask = async |request| client.usage(args.node.as_deref(), request).await.ok();
+        if let Some(better) = separator::find_better(&request, &usage, notation, ask).await {
+            let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+            output::print(global.output, &json, || better.advice(arguments, notation))?;
+        }
+    }
     Ok(Exit::Ok)
 }
 
