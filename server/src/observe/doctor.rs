@@ -12,7 +12,7 @@ use mainstay_backup::repository::StorePermissions;
 use mainstay_backup::repository::versions::{BucketProtection, Versioning};
 use mainstay_backup::{Key, Repository};
 use mainstay_engine::fs::{File, OpenMode};
-use mainstay_engine::{Env, Error};
+use mainstay_engine::{Env, Error, Options};
 use mainstay_node::PORTS;
 use mainstay_node::codes::Exit;
 use mainstay_node::config::Config;
@@ -112,7 +112,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: DoctorArgs) -> anyhow::Result
     if let Some(dir) = data.measurable {
         findings.push(file_system(&dir));
         findings.extend(copy_on_write(&env, &dir, &config.data));
-        findings.push(room(&env, &dir, &config));
+        findings.push(room(env.fs.free_bytes(&dir), &config.engine_options()));
         let measured = spawn_blocking(move || with_scratch_file(&env, &dir, |file| measure_syncs(&env, file))).await?;
         findings.push(sync_latency(measured));
     }
@@ -238,21 +238,28 @@ fn with_scratch_file<T>(env: &Env, dir: &Path, test: impl FnOnce(&dyn File) -> i
     result
 }
 
-fn room(env: &Env, dir: &Path, config: &Config) -> Finding {
+fn room(free: io::Result<u64>, options: &Options) -> Finding {
     const CHECK: &str = "disk space";
-    let needed = config.retained_log_bytes + config.disk_reserve + config.segment_bytes;
-    let log = size::bytes(needed);
-    match env.fs.free_bytes(dir) {
-        Ok(free) if free < needed => Finding::problem(
-            CHECK,
-            format!("{} are free, but the log alone may need {log}", size::bytes(free)),
-            "use a larger disk, or lower storage.retained_log_bytes",
-        ),
-        Ok(free) => {
-            let text = format!("{} are free; the log may need {log}, and data up to twice its size", size::bytes(free));
-            Finding::ok(CHECK, text)
+    let free = match free {
+        Ok(free) => free,
+        Err(e) => {
+            return Finding::warning(CHECK, format!("unknown: {e}"), "check the permissions of the data directory");
         }
-        Err(e) => Finding::warning(CHECK, format!("unknown: {e}"), "check the permissions of the data directory"),
+    };
+    // The log writes one segment, prepares the next, and keeps the space for a third. All memtables must be able to flush.
+    let memtables = options.memtable_bytes as u64 * (options.frozen_memtables_max as u64 + 1);
+    let needed = 3 * options.segment_bytes + memtables + options.disk_reserve_bytes;
+    let facts = format!("{} are free, and a node without data needs {}", size::bytes(free), size::bytes(needed));
+    if free < needed {
+        Finding::problem(CHECK, facts, "use a larger disk, or lower storage.memory_limit")
+    } else if options.has_log_limit && free - needed < options.retained_log_bytes {
+        let text = format!("{facts}, so the disk cannot hold the log that storage.retained_log_bytes allows");
+        Finding::warning(CHECK, text, "use a larger disk, or remove that setting")
+    } else {
+        Finding::ok(
+            CHECK,
+            format!("{facts}; the rest is for up to twice the data, and for the log that is not archived"),
+        )
     }
 }
 
@@ -510,6 +517,13 @@ mod tests {
         };
         let kinds = [CopyOnWrite::Never, CopyOnWrite::Optional, CopyOnWrite::Always];
         assert_eq!(kinds.map(of), [None, None, Some(Grade::Warning)]);
+    }
+
+    #[test]
+    fn a_small_disk_is_enough_unless_a_chosen_limit_exceeds_it() {
+        let of = |mib: u64, has_log_limit| room(Ok(mib << 20), &Options { has_log_limit, ..Options::default() }).result;
+        assert_eq!([100, 500, 2000].map(|mib| of(mib, false)), [Grade::Problem, Grade::Ok, Grade::Ok]);
+        assert_eq!([100, 500, 2000].map(|mib| of(mib, true)), [Grade::Problem, Grade::Warning, Grade::Ok]);
     }
 
     #[test]
