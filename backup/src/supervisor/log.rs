@@ -70,7 +70,7 @@ pub enum LogPriority {
 /// How much more log can wait for the archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArchiveRoom {
-    /// The log is never given up.
+    /// The log is never given up, or nobody expects it in the archive.
     Unlimited,
     /// Beyond this, the archive gets a gap.
     Left(SlotRoom),
@@ -163,6 +163,7 @@ impl ArchiveRetention {
     pub fn room(&self, store: &Store) -> ArchiveRoom {
         let retained = self.0.lock();
         match &retained.slot {
+            _ if retained.priority == LogPriority::Low => ArchiveRoom::Unlimited,
             Some(_) if retained.has_gap(store) => ArchiveRoom::GivenUp,
             Some(slot) => store.slot_room(slot).map_or(ArchiveRoom::Unlimited, ArchiveRoom::Left),
             None => ArchiveRoom::Unlimited,

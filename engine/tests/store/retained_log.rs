@@ -31,7 +31,7 @@ enum Source {
 }
 
 /// A store whose archive is cut off.
-struct Node {
+struct CutOffStore {
     fs: Arc<SimFs>,
     store: Arc<Store>,
     archive: Slot,
@@ -39,12 +39,12 @@ struct Node {
     primary: Option<Arc<Store>>,
 }
 
-impl Node {
+impl CutOffStore {
     fn new(options: &Options, source: Source) -> Self {
-        let (fs, _, own) = store(5, options);
-        let archive = own.log().slot_with_allowance("archiver", Lsn::ZERO, u64::MAX);
+        let (fs, _, opened) = store(5, options);
+        let archive = opened.log().slot_with_allowance("archiver", Lsn::ZERO, u64::MAX);
         let primary = matches!(source, Source::Primary).then(|| store(6, options).2);
-        Self { fs, store: own, archive, primary }
+        Self { fs, store: opened, archive, primary }
     }
 
     fn leave_free(&self, bytes: u64) {
@@ -107,22 +107,22 @@ fn maintain(store: &Store) {
 #[test]
 fn with_a_tenth_of_the_limit_free_no_write_is_refused() {
     for (source, allowance) in [(Source::Clients, u64::MAX), (Source::Clients, 0), (Source::Primary, u64::MAX)] {
-        let node = Node::new(&options(), source);
-        node.archive.set_allowance(allowance);
-        node.leave_free(LIMIT / 10);
-        let room = node.store.slot_room(&node.archive).unwrap();
+        let own = CutOffStore::new(&options(), source);
+        own.archive.set_allowance(allowance);
+        own.leave_free(LIMIT / 10);
+        let room = own.store.slot_room(&own.archive).unwrap();
         let largest = std::cell::Cell::new(0);
         let is_lost = || {
-            assert!(!node.seems_full(), "{source:?} at {} bytes", node.log_bytes());
-            largest.set(largest.get().max(node.log_bytes()));
-            node.archive.lost()
+            assert!(!own.seems_full(), "{source:?} at {} bytes", own.log_bytes());
+            largest.set(largest.get().max(own.log_bytes()));
+            own.archive.lost()
         };
-        node.overwrite_until(is_lost).unwrap();
+        own.overwrite_until(is_lost).unwrap();
         assert_eq!(room.bound, SlotBound::Disk);
         assert!(largest.get().abs_diff(room.bytes) <= 4 * SEGMENT, "{source:?}: {largest:?} of {room:?}");
         assert!(largest.get() > LIMIT / 10 - 6 * SEGMENT, "{source:?}: only {largest:?} were used");
-        maintain(&node.store);
-        assert!(!node.seems_full() && node.log_bytes() < 8 * SEGMENT, "{source:?}: {} bytes stay", node.log_bytes());
+        maintain(&own.store);
+        assert!(!own.seems_full() && own.log_bytes() < 8 * SEGMENT, "{source:?}: {} bytes stay", own.log_bytes());
     }
 }
 
@@ -130,10 +130,10 @@ fn with_a_tenth_of_the_limit_free_no_write_is_refused() {
 fn with_ten_times_the_limit_free_the_log_stays() {
     for source in [Source::Clients, Source::Primary] {
         let limit = 8 * SEGMENT;
-        let node = Node::new(&Options { retained_log_bytes: limit, ..options() }, source);
-        node.leave_free(10 * limit);
-        node.grow_to(9 * limit);
-        assert!(!node.archive.lost() && node.store.log().oldest() == Lsn(1), "{source:?}");
+        let own = CutOffStore::new(&Options { retained_log_bytes: limit, ..options() }, source);
+        own.leave_free(10 * limit);
+        own.grow_to(9 * limit);
+        assert!(!own.archive.lost() && own.store.log().oldest() == Lsn(1), "{source:?}");
     }
 }
 
@@ -141,13 +141,14 @@ fn with_ten_times_the_limit_free_the_log_stays() {
 fn a_limit_that_the_user_has_chosen_holds() {
     for is_pinned in [false, true] {
         let limit = 8 * SEGMENT;
-        let node = Node::new(&Options { retained_log_bytes: limit, has_log_limit: true, ..options() }, Source::Clients);
-        node.archive.set_pinned(is_pinned);
-        assert_eq!(node.store.slot_room(&node.archive).unwrap().bound, SlotBound::Limit);
-        node.grow_to(limit);
-        assert!(!node.archive.lost());
-        node.overwrite_until(|| node.archive.lost() || node.log_bytes() > limit + 3 * SEGMENT).unwrap();
-        assert!(node.archive.lost());
+        let own =
+            CutOffStore::new(&Options { retained_log_bytes: limit, has_log_limit: true, ..options() }, Source::Clients);
+        own.archive.set_pinned(is_pinned);
+        assert_eq!(own.store.slot_room(&own.archive).unwrap().bound, SlotBound::Limit);
+        own.grow_to(limit);
+        assert!(!own.archive.lost());
+        own.overwrite_until(|| own.archive.lost() || own.log_bytes() > limit + 3 * SEGMENT).unwrap();
+        assert!(own.archive.lost());
     }
 }
 
@@ -158,91 +159,91 @@ fn only_the_write_of_a_client_costs_a_slot_its_log() {
     let mut delete = Batch::new();
     delete.delete(&[0; 200]).unwrap();
     for batch in [put(b"key", 1), delete] {
-        let node = Node::new(&options(), Source::Clients);
-        node.grow_to(20 * SEGMENT);
+        let own = CutOffStore::new(&options(), Source::Clients);
+        own.grow_to(20 * SEGMENT);
         // Another program fills the disk.
-        node.leave_free(0);
-        maintain(&node.store);
-        let refused = (0..1000).find_map(|_| node.write(&internal).err());
-        maintain(&node.store);
+        own.leave_free(0);
+        maintain(&own.store);
+        let refused = (0..1000).find_map(|_| own.write(&internal).err());
+        maintain(&own.store);
         assert!(matches!(refused, Some(Error::DiskFull { .. })), "{refused:?}");
-        assert!(!node.archive.lost() && !node.seems_full());
-        (0..10).for_each(|_| node.write(&batch).unwrap());
-        assert!(node.archive.lost());
+        assert!(!own.archive.lost() && !own.seems_full());
+        (0..10).for_each(|_| own.write(&batch).unwrap());
+        assert!(own.archive.lost());
     }
 }
 
 #[test]
 fn a_slot_keeps_its_log_if_the_write_fails_anyway() {
-    let node = Node::new(&Options { disk_reserve_bytes: 30 * SEGMENT, ..options() }, Source::Clients);
-    node.grow_to(20 * SEGMENT);
-    node.leave_free(0);
-    maintain(&node.store);
-    assert!(matches!(node.write(&put(b"key", 1)), Err(Error::DiskFull { .. })));
-    assert!(!node.archive.lost() && node.seems_full());
+    let own = CutOffStore::new(&Options { disk_reserve_bytes: 30 * SEGMENT, ..options() }, Source::Clients);
+    own.grow_to(20 * SEGMENT);
+    own.leave_free(0);
+    maintain(&own.store);
+    assert!(matches!(own.write(&put(b"key", 1)), Err(Error::DiskFull { .. })));
+    assert!(!own.archive.lost() && own.seems_full());
 }
 
 #[test]
 fn the_log_is_given_up_only_for_its_own_disk() {
     for (full, helps) in [("tables", false), ("log", true)] {
-        let node = Node::new(&options(), Source::Clients);
-        node.grow_to(20 * SEGMENT);
-        node.fs.set_room(&Path::new(DIR).join(full), 0);
+        let own = CutOffStore::new(&options(), Source::Clients);
+        own.grow_to(20 * SEGMENT);
+        own.fs.set_room(&Path::new(DIR).join(full), 0);
         // The simulated disk stays full, so the writes end in any case.
-        let refused = node.overwrite_until(|| false).unwrap_err();
+        let refused = own.overwrite_until(|| false).unwrap_err();
         assert!(matches!(refused, Error::DiskFull { .. }), "{refused}");
-        assert_eq!(node.archive.lost(), helps, "{full}");
+        assert_eq!(own.archive.lost(), helps, "{full}");
     }
 }
 
 #[test]
 fn a_slot_keeps_its_log_if_older_log_is_enough() {
-    let node = Node::new(&options(), Source::Clients);
-    let replica = node.store.log().slot("replica", Lsn::ZERO);
-    node.leave_free(40 * SEGMENT);
-    node.grow_to(10 * SEGMENT);
-    node.archive.advance(node.store.applied().get());
-    node.overwrite_until(|| replica.lost()).unwrap();
-    assert!(!node.archive.lost());
+    let own = CutOffStore::new(&options(), Source::Clients);
+    let replica = own.store.log().slot("replica", Lsn::ZERO);
+    own.leave_free(40 * SEGMENT);
+    own.grow_to(10 * SEGMENT);
+    own.archive.advance(own.store.applied().get());
+    own.overwrite_until(|| replica.lost()).unwrap();
+    assert!(!own.archive.lost());
 }
 
 #[test]
 fn a_pinned_slot_stops_writes_until_it_advances() {
     for source in [Source::Clients, Source::Primary] {
-        let node = Node::new(&options(), source);
-        node.archive.set_pinned(true);
-        node.leave_free(LIMIT / 10);
-        assert_eq!(node.store.slot_room(&node.archive), None);
-        let refused = node.overwrite_until(|| false).unwrap_err();
+        let own = CutOffStore::new(&options(), source);
+        own.archive.set_pinned(true);
+        own.leave_free(LIMIT / 10);
+        assert_eq!(own.store.slot_room(&own.archive), None);
+        let refused = own.overwrite_until(|| false).unwrap_err();
         assert!(matches!(refused, Error::DiskFull { .. }), "{refused}");
-        assert!(node.seems_full() && !node.archive.lost() && node.store.log().oldest() == Lsn(1), "{source:?}");
-        node.archive.advance(node.store.applied().get());
-        maintain(&node.store);
-        assert!(!node.seems_full(), "{source:?}");
+        assert!(own.seems_full() && !own.archive.lost() && own.store.log().oldest() == Lsn(1), "{source:?}");
+        own.archive.advance(own.store.applied().get());
+        maintain(&own.store);
+        assert!(!own.seems_full(), "{source:?}");
     }
 }
 
 #[test]
 fn an_allowance_takes_at_most_a_quarter_of_the_open_files() {
-    let node = Node::new(&Options { retained_log_bytes: 4 * SEGMENT, ..options() }, Source::Clients);
-    node.fs.set_open_files_max(120);
-    assert_eq!(node.store.slot_room(&node.archive).unwrap().bound, SlotBound::OpenFiles);
-    node.grow_to(30 * SEGMENT);
-    assert!(!node.archive.lost());
-    node.overwrite_until(|| node.archive.lost() || node.log_bytes() > 33 * SEGMENT).unwrap();
-    assert!(node.archive.lost() && node.store.open_files().refusals == 0);
+    let own = CutOffStore::new(&Options { retained_log_bytes: 4 * SEGMENT, ..options() }, Source::Clients);
+    own.fs.set_open_files_max(120);
+    assert_eq!(own.store.slot_room(&own.archive).unwrap().bound, SlotBound::OpenFiles);
+    own.grow_to(30 * SEGMENT);
+    assert!(!own.archive.lost());
+    own.overwrite_until(|| own.archive.lost() || own.log_bytes() > 33 * SEGMENT).unwrap();
+    assert!(own.archive.lost() && own.store.open_files().refusals == 0);
 }
 
 #[test]
 fn the_log_is_given_up_before_a_lack_of_file_handles_rejects_a_write() {
     for source in [Source::Clients, Source::Primary] {
-        let node = Node::new(&options(), source);
-        node.fs.set_open_files_max(node.fs.open_files() + 60);
+        let own = CutOffStore::new(&options(), source);
+        own.fs.set_open_files_max(own.fs.open_files() + 60);
         let is_lost = || {
-            assert!(!node.seems_full(), "{source:?}");
-            node.archive.lost()
+            assert!(!own.seems_full(), "{source:?}");
+            own.archive.lost()
         };
-        node.overwrite_until(is_lost).unwrap();
-        assert!(node.store.open_files().refusals > 0);
+        own.overwrite_until(is_lost).unwrap();
+        assert!(own.store.open_files().refusals > 0);
     }
 }

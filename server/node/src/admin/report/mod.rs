@@ -28,7 +28,6 @@ use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerPro
 use mainstay_replication::rule::{CommitRule, Member};
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
-use needed_log::NeededLog;
 use tokio::sync::Semaphore;
 
 use super::Node;
@@ -105,14 +104,13 @@ async fn state(node: &Node) -> v1::StatusResponse {
     };
     zones::add(&cluster, leads, &mut out);
     let archived = archive.status();
-    let (mut lag_ms, mut needed) = (Some(0), NeededLog::default());
+    let mut lag_ms = Some(0);
     if let Some(store) = driver.store() {
         set_position(store, &mut out);
         let early = Some(node.service.acks.last(store)).filter(|lsn| leads && *lsn > store.committed().get());
         out.acknowledged_lsn = early.unwrap_or_default().max(driver.acknowledged().get()).0;
         out.archived_lsn = archive.sessions.archived().get().0;
         if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
-            needed = NeededLog::of(store, archive, archiver);
             lag_ms = archive_lag_ms(store, archive.sessions.archived().get(), archiver, disk_query).await;
         }
         let damaged = store.damage();
@@ -127,17 +125,15 @@ async fn state(node: &Node) -> v1::StatusResponse {
         survival::add(driver, archived.as_ref().map(|(_, archiver)| archiver), &mut out);
         add_lags(driver, disk_query, &mut out.peers).await;
     }
-    out.archive = archived.map(|(repository, s)| v1::ArchiveStatus {
+    out.archive = archived.clone().map(|(repository, s)| v1::ArchiveStatus {
         repository,
         lag_ms: lag_ms.unwrap_or(0),
         lag_unknown: lag_ms.is_none(),
         no_base: driver.store().is_some_and(|store| leads && lacks_base(archive, store, &s)),
-        needed_log_bytes: needed.bytes,
-        needed_log_bytes_max: needed.bytes_max,
-        log_bound: needed.bound.into(),
         ..archive_status(archive, s)
     });
-    if let Some((status, store)) = out.archive.as_mut().zip(driver.store()).filter(|_| leads) {
+    if leads && let (Some(status), Some(store), Some((_, archiver))) = (&mut out.archive, driver.store(), archived) {
+        needed_log::add(archive, store, &archiver, status);
         repository::add(node, store, status).await;
     }
     set_origin(archive, &mut out);

@@ -5,35 +5,27 @@ use mainstay_backup::supervisor::ArchiveRoom;
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::log::SlotBound;
 use mainstay_engine::store::Store;
-use mainstay_proto::v1::LogBound;
+use mainstay_proto::v1::{self, LogBound};
 
 use crate::archive::Archive;
 
-/// The log that a primary's archiver still needs.
-#[derive(Default)]
-pub(super) struct NeededLog {
-    pub(super) bytes: u64,
-    /// The size at which the archive would get a gap, or `u64::MAX`.
-    pub(super) bytes_max: u64,
-    pub(super) bound: LogBound,
-}
-
-impl NeededLog {
-    pub(super) fn of(store: &Store, archive: &Archive, archiver: &ArchiveStatus) -> Self {
-        let bytes = match archiver.state {
-            // The archiver is about to find the end of the archive.
-            ArchiverState::Starting if archiver.last_error.is_none() => 0,
-            // The log that it needs has been deleted.
-            ArchiverState::AtGap => 0,
-            _ => store.log().lag_bytes(archive.sessions.archived().get()),
-        };
-        let (room, bound) = match archive.retention.room(store) {
-            ArchiveRoom::Unlimited => (u64::MAX, LogBound::Unspecified),
-            ArchiveRoom::GivenUp => (0, LogBound::Exceeded),
-            ArchiveRoom::Left(room) => (room.bytes, log_bound(room.bound)),
-        };
-        Self { bytes, bytes_max: bytes.saturating_add(room), bound }
-    }
+/// Adds how much log a primary's archiver still needs, and the size at which the archive would get a gap.
+pub(super) fn add(archive: &Archive, store: &Store, archiver: &ArchiveStatus, status: &mut v1::ArchiveStatus) {
+    let bytes = match archiver.state {
+        // The archiver is about to find the end of the archive.
+        ArchiverState::Starting if archiver.last_error.is_none() => 0,
+        // The log that it needs has been deleted.
+        ArchiverState::AtGap => 0,
+        _ => store.log().lag_bytes(archive.sessions.archived().get()),
+    };
+    let (room, bound) = match archive.retention.room(store) {
+        ArchiveRoom::Unlimited => (u64::MAX, LogBound::Unspecified),
+        ArchiveRoom::GivenUp => (0, LogBound::Exceeded),
+        ArchiveRoom::Left(room) => (room.bytes, log_bound(room.bound)),
+    };
+    status.needed_log_bytes = bytes;
+    status.needed_log_bytes_max = bytes.saturating_add(room);
+    status.set_log_bound(bound);
 }
 
 const fn log_bound(bound: SlotBound) -> LogBound {
