@@ -10,6 +10,9 @@ use url::Url;
 use crate::error::{Error, Result};
 use crate::repository::redact::redact;
 
+/// How the names of S3's directory buckets and of their access points end. Amazon allows no other bucket to end that way.
+const DIRECTORY_BUCKET_SUFFIXES: [&str; 2] = ["--x-s3", "--xa-s3"];
+
 /// The parts of a repository's URL. None of them contains credentials.
 #[derive(Debug)]
 pub(crate) struct RepositoryAddress {
@@ -133,6 +136,11 @@ fn bucket(url: &Url, options: &[(String, String)]) -> Result<BucketUrl> {
     if url.host_str().is_none_or(|bucket| check_endpoint(&format!("https://host/{bucket}")).is_err()) {
         return Err(invalid(url, format!("it must name a bucket, as in {}://bucket/prefix", url.scheme())));
     }
+    if is_directory_bucket(url) {
+        let what = "it names a directory bucket, whose listings are not in the order of the names, so restores could miss \
+                    writes; use a general purpose bucket";
+        return Err(invalid(url, what));
+    }
     if let Some(endpoint) = &endpoint {
         check_endpoint(endpoint).map_err(|what| invalid(url, format!("the endpoint {what}")))?;
     }
@@ -143,6 +151,11 @@ fn bucket(url: &Url, options: &[(String, String)]) -> Result<BucketUrl> {
     }
     let prefix = ObjectPath::from_url_path(url.path()).map_err(|e| invalid(url, e.to_string()))?;
     Ok(BucketUrl { url: url.clone(), prefix, endpoint, region })
+}
+
+fn is_directory_bucket(url: &Url) -> bool {
+    let name = url.host_str().unwrap_or_default();
+    url.scheme() == "s3" && DIRECTORY_BUCKET_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
 }
 
 const NOT_A_URL: &str = "must be a URL with https:// or http://, such as https://host:9000";
@@ -201,8 +214,14 @@ mod tests {
             ("s3://bucket/x?region=eu%20west", "name of a region"),
             ("s3:///x", "must name a bucket"),
             ("gs://`bucket`/x", "must name a bucket"),
+            ("s3://fast--usw2-az1--x-s3/x", "directory bucket"),
+            ("s3://fast--usw2-az1--x-s3?endpoint=https://host", "directory bucket"),
+            ("s3://point--usw2-az1--xa-s3/x", "directory bucket"),
         ] {
             assert!(refusal(text).contains(part), "{text}: {}", refusal(text));
+        }
+        for text in ["s3://bucket/a--x-s3", "s3://a--x-s3-copy/x", "gs://a--x-s3/x"] {
+            assert_eq!(refusal(text), "");
         }
     }
 
