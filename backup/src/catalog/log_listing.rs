@@ -2,7 +2,7 @@
 //!
 //! A store returns a thousand names at a time, and each page says where the next one starts. But names are in order of their
 //! last LSN, so a listing can start at any LSN. A long one is therefore split into sections, which are listed at once. In a
-//! directory, that would only read all names once more for each section.
+//! directory, or a store that ignores the start of a listing, that would only read all names once more for each section.
 
 use futures::future::try_join_all;
 use mainstay_engine::{Lsn, TimelineId};
@@ -62,8 +62,9 @@ fn extent(listed: &[ListedObject], start: Lsn) -> (Lsn, u64) {
 impl LogListing<'_> {
     pub(super) async fn run(self) -> Result<ListedLog> {
         let mut found = ListedLog::default();
+        // Ask only once. If the answer changed during the first listing, its first pages would pass for the whole log.
+        let can_split = self.epoch.has_sorted_log() && self.access.can_seek_in_listings();
         let is_long = |listed: &[ListedObject]| {
-            let can_split = self.epoch.has_sorted_log() && !self.access.is_local();
             can_split && listed.len() >= PAGES_IN_A_ROW * LIST_PAGE && end_of(tail(listed, PAGES_IN_A_ROW)) < self.last
         };
         let is_enough = |listed: &[ListedObject]| is_long(listed) || self.is_enough(&found, listed);
@@ -87,10 +88,11 @@ impl LogListing<'_> {
         Ok(())
     }
 
-    /// Lists rounds of sections from `from` on. Returns the LSN at which the archive or the wanted range has ended.
+    /// Lists rounds of sections from `from` on. Returns the LSN at which the archive or the wanted range has ended, or at which the store
+    /// has proved to ignore their starts.
     async fn list_sections(&self, found: &mut ListedLog, (mut from, mut page): (Lsn, u64)) -> Result<Lsn> {
         let mut sections = 4;
-        while from < self.last {
+        while from < self.last && self.access.can_seek_in_listings() {
             // A section that is a little shorter than a page usually needs one request.
             let length = (page - page / 8).max(1);
             let start_of = |n: u64| Lsn(from.0.saturating_add(n.saturating_mul(length)));

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
@@ -43,6 +43,8 @@ pub(crate) struct SharedTransferState {
     pub(crate) multipart_support: CachedSupportTest,
     /// Number of names in all listings so far.
     pub(crate) listed: AtomicU64,
+    /// Whether the store has returned a name from before the start of a listing.
+    pub(super) ignores_start: AtomicBool,
 }
 
 impl SharedTransferState {
@@ -53,6 +55,7 @@ impl SharedTransferState {
             downloads,
             multipart_support: CachedSupportTest::default(),
             listed: AtomicU64::new(0),
+            ignores_start: AtomicBool::new(false),
         })
     }
 }

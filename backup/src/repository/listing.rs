@@ -1,4 +1,7 @@
 //! Lists the objects of a repository.
+//!
+//! A store may return names from before the start of a listing. Every listing with a start must drop those with `is_after`, or a caller
+//! that continues after its last name would never end.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -222,8 +225,12 @@ impl Access {
             .read("list", &prefix, || async {
                 let mut found = Vec::new();
                 let mut unknown = UnknownNames::default();
-                let mut stream = self.objects(&prefix, after.clone());
+                let mut stream = self.unfiltered_objects(&prefix, after.as_ref());
                 while let Some(meta) = self.next_of(&mut stream).await? {
+                    // A filter on the stream would apply one timeout to all skipped names together, and they can take minutes.
+                    if !self.is_after(meta.location.as_ref(), after.as_ref()) {
+                        continue;
+                    }
                     self.transfers().listed.fetch_add(1, Ordering::Relaxed);
                     let Some(name) = ObjectName::parse(meta.location.as_ref()) else {
                         unknown.insert(meta.location.as_ref());
@@ -251,11 +258,27 @@ impl Access {
         ListedObject { name, bytes: self.content_size(&name, meta.size), written_us }
     }
 
-    /// Starts a listing. Some stores include the name after which it starts, such as SeaweedFS in a bucket with versions.
-    pub(super) fn objects(&self, dir: &Path, after: Option<Path>) -> Objects {
-        let Some(after) = after else { return self.store().list(Some(dir)) };
-        let objects = self.store().list_with_offset(Some(dir), &after);
-        objects.try_filter(move |meta| std::future::ready(meta.location != after)).boxed()
+    /// Returns the store's own listing, which may include `after` and earlier names.
+    pub(super) fn unfiltered_objects(&self, dir: &Path, after: Option<&Path>) -> Objects {
+        match after {
+            Some(after) => self.store().list_with_offset(Some(dir), after),
+            None => self.store().list(Some(dir)),
+        }
+    }
+
+    /// Whether a name belongs in a listing that starts after `start`. SeaweedFS includes the start itself in a bucket with versions.
+    /// Azurite before 3.37 ignores it, which this remembers.
+    fn is_after(&self, name: &str, start: Option<&Path>) -> bool {
+        let Some(start) = start.map(Path::as_ref) else { return true };
+        if name < start {
+            self.transfers().ignores_start.store(true, Ordering::Relaxed);
+        }
+        name > start
+    }
+
+    /// Whether a listing can start at a name without reading all earlier ones, as far as is known.
+    pub(crate) fn can_seek_in_listings(&self) -> bool {
+        !self.is_local() && !self.transfers().ignores_start.load(Ordering::Relaxed)
     }
 
     /// The timeout applies to each name: a large archive takes minutes to list, a thousand names at a time. A store of an earlier time
@@ -270,7 +293,8 @@ impl Access {
 
     /// Whether a directory has any object. Disks and buckets with versions also list directories that are empty.
     pub(crate) async fn has_objects(&self, dir: &Path) -> Result<bool> {
-        Ok(self.read("list", dir, || async { self.next_of(&mut self.objects(dir, None)).await }).await?.is_some())
+        let first = || async { self.next_of(&mut self.unfiltered_objects(dir, None)).await };
+        Ok(self.read("list", dir, first).await?.is_some())
     }
 
     /// In a store of an earlier time, returns what the first page of names after `after` stood for, also if they did not exist.
@@ -282,8 +306,12 @@ impl Access {
         let (Some(past), dir, after) = (&self.past, what.path(), after.map(|name| name.path())) else {
             return Ok(Vec::new());
         };
-        let states: Vec<_> =
-            self.read("list", &dir, || past.states(Some(&dir), after.as_ref()).take(LIST_PAGE).try_collect()).await?;
+        let first_page = || {
+            let states = past.states(Some(&dir), after.as_ref());
+            let later = states.try_filter(|(name, _)| std::future::ready(self.is_after(name, after.as_ref())));
+            later.take(LIST_PAGE).try_collect()
+        };
+        let states: Vec<_> = self.read("list", &dir, first_page).await?;
         Ok(states.into_iter().filter_map(|(name, state)| Some((ObjectName::parse(&name)?, state))).collect())
     }
 

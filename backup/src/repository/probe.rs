@@ -26,6 +26,8 @@ use crate::names::{ListingScope, ObjectName};
 /// Number of creates to send at the same time.
 const RACERS: u8 = 4;
 const ATTEMPTS: usize = 5;
+/// Number of objects in the test of listings. Ten follow the start, so a random order passes once in 3.6 million tests.
+const LISTED: usize = 12;
 
 /// Returns a random name. Names sort by the time at which they were created.
 pub(crate) fn new_ulid(env: &Env) -> Ulid {
@@ -93,12 +95,13 @@ impl Repository {
             Ok(_) | Err(Error::NoRepository(_)) => probe(&stored, &self.inner.env).await?,
             Err(e) => return Err(e),
         }
-        let first = new_ulid(&self.inner.env).0 & !3;
-        let names = [0, 1, 2, 3].map(|n| ObjectName::Probe(Ulid(first + n)));
+        let first = new_ulid(&self.inner.env).0;
+        let names: [_; LISTED + 1] = std::array::from_fn(|n| ObjectName::Probe(Ulid(first + n as u128)));
+        let [listed @ .., in_parts] = &names;
         let tested = async {
-            test_order(&stored, &names).await?;
+            test_listing(&stored, listed).await?;
             stored.list_logs().await?;
-            test_parts(&stored, &names[3]).await?;
+            test_parts(&stored, in_parts).await?;
             test_rights(&stored, &names).await
         };
         let permissions = tested.await;
@@ -109,20 +112,29 @@ impl Repository {
     }
 }
 
-/// Tests that a listing starts after a given name, and is in order.
-async fn test_order(access: &Access, [first, second, third, _]: &[ObjectName; 4]) -> Result<()> {
-    // A store may list in the order of creation.
-    for name in [third, first, second] {
-        access.create(name, Bytes::from_static(b"order")).await?;
+/// Tests that the store's own listing starts at a given name, is complete, and is in order.
+async fn test_listing(access: &Access, names: &[ObjectName; LISTED]) -> Result<()> {
+    // Every other name is created first, so a store that lists by age fails in either direction.
+    for first in [0, 1] {
+        let half = names.iter().skip(first).step_by(2);
+        // All creates must end before the caller deletes the objects, even if one fails.
+        let created = join_all(half.map(|name| access.create(name, Bytes::from_static(b"order")))).await;
+        created.into_iter().try_for_each(|result| result.map(drop))?;
     }
-    let (prefix, after) = (ListingScope::Probes.path(), first.path());
-    let list = || access.objects(&prefix, Some(after.clone())).map_ok(|meta| meta.location).try_collect();
+    let [_earlier, start, later @ ..] = names;
+    let prefix = ListingScope::Probes.path();
+    let after = start.path();
+    let list = || access.unfiltered_objects(&prefix, Some(&after)).map_ok(|meta| meta.location).try_collect();
     let listed: Vec<_> = access.read_small("list", &prefix, list).await?;
-    if listed.iter().any(|name| *name <= after) || ![second, third].iter().all(|name| listed.contains(&name.path())) {
-        return Err(unfit(access, first, "a listing does not start after the requested name"));
+    // The start itself costs one name. A store that ignores it sends the whole log whenever a reader wants the newest part.
+    if listed.iter().any(|name| *name < after) {
+        return Err(unfit(access, start, "a listing does not start after the requested name"));
+    }
+    if !later.iter().all(|name| listed.contains(&name.path())) {
+        return Err(unfit(access, start, "a listing omits objects that follow the requested name"));
     }
     if !listed.is_sorted() {
-        return Err(unfit(access, first, "listings are not in the order of the names"));
+        return Err(unfit(access, start, "listings are not in the order of the names"));
     }
     Ok(())
 }
@@ -142,7 +154,7 @@ async fn test_parts(access: &Access, name: &ObjectName) -> Result<()> {
 }
 
 /// Tests the permissions by overwriting and deleting test objects.
-async fn test_rights(access: &Access, names: &[ObjectName; 4]) -> Result<StorePermissions> {
+async fn test_rights(access: &Access, names: &[ObjectName; LISTED + 1]) -> Result<StorePermissions> {
     let is_allowed = |result: Result<()>| match result {
         Err(e) if e.is_transient() => Err(e),
         result => Ok(result.is_ok()),
@@ -171,9 +183,11 @@ async fn create(access: &Access, name: &ObjectName, body: Bytes) -> object_store
 /// Creates a test object several times at once. Returns the content of the only one that succeeded.
 async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<Bytes> {
     let mut pauses = access.policy.pauses();
+    let mut was_created = false;
     for attempt in 1.. {
         let results = join_all(bodies.iter().map(|b| create(access, name, b.clone()))).await;
-        if results.iter().filter(|r| r.is_ok()).count() > 1 {
+        let winners = results.iter().filter(|r| r.is_ok()).count();
+        if winners > 1 {
             return Err(overwrites(
                 access,
                 "several writers can create the same object, because conditional create is ignored",
@@ -183,6 +197,10 @@ async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<By
         if access.size(name).await?.is_some() {
             break;
         }
+        was_created |= winners == 1;
+        if was_created && attempt == ATTEMPTS {
+            return Err(unfit(access, name, "created objects do not appear"));
+        }
         let mut errors: Vec<_> = results.into_iter().filter_map(|r| r.err()).collect();
         errors.sort_by_key(|e| !is_permanent(kind_of(e)));
         match errors.into_iter().next() {
@@ -191,7 +209,6 @@ async fn race(access: &Access, name: &ObjectName, bodies: &[Bytes]) -> Result<By
                 let is_about_condition = error.is_unsupported() && access.put_content(name, Bytes::new()).await.is_ok();
                 return Err(error.or_remedy(is_about_condition.then_some(NO_CONDITIONS)));
             }
-            None if attempt == ATTEMPTS => return Err(unfit(access, name, "created objects do not appear")),
             _ => tokio::time::sleep(pauses.next().unwrap_or_default()).await,
         }
     }

@@ -4,9 +4,76 @@ use std::sync::Arc;
 
 use mainstay_engine::ClusterId;
 
+use super::flawed::{Flaw, Refusal, Request};
 use crate::Repository;
-use crate::error::Error;
+use crate::error::{Error, NO_CONDITIONS};
+use crate::repository::StorePermissions;
 use crate::testing::{CLUSTER, FaultStore, Faults, names, repository};
+
+/// For each check of [`Repository::test`], a store that fails it, and a part of the error.
+const UNFIT: &[(Flaw, &str)] = &[
+    (Flaw::Refuses(Request::Read, Refusal::Denied), "cannot read"),
+    (Flaw::CreateIsNotAtomic, "several writers can create the same object"),
+    (Flaw::Refuses(Request::Create, Refusal::Denied), "cannot create"),
+    (Flaw::Refuses(Request::Create, Refusal::Unavailable), "cannot create"),
+    (Flaw::Refuses(Request::Create, Refusal::Unsupported), NO_CONDITIONS),
+    (Flaw::HidesNewObjects, "created objects do not appear"),
+    (Flaw::ChangesContent, "reads return different bytes"),
+    (Flaw::LateCreateOverwrites, "a create can overwrite an existing object"),
+    (Flaw::Refuses(Request::CreateAgain, Refusal::Unavailable), "cannot create"),
+    (Flaw::Refuses(Request::CreateAgain, Refusal::Unsupported), "cannot create"),
+    (Flaw::RejectedCreateOverwrites, "a rejected create changed the object"),
+    (Flaw::Refuses(Request::ReadRange, Refusal::Unsupported), "cannot read"),
+    (Flaw::IgnoresRanges, "range reads return wrong bytes"),
+    (Flaw::Refuses(Request::List, Refusal::Denied), "cannot list probe"),
+    (Flaw::ListsNothing, "does not show an object that was just created"),
+    (Flaw::ListsWrongSizes, "does not show an object that was just created"),
+    (Flaw::IgnoresStart, "does not start after the requested name"),
+    (Flaw::ListsOnlyFirstPage, "omits objects"),
+    (Flaw::ListsOldestFirst, "not in the order"),
+    (Flaw::ListsNewestFirst, "not in the order"),
+    (Flaw::Refuses(Request::ListDirectories, Refusal::Unsupported), "cannot list wal"),
+    (Flaw::Refuses(Request::UploadInParts, Refusal::Unsupported), "need multipart uploads"),
+    (Flaw::Refuses(Request::Overwrite, Refusal::Unavailable), "cannot write"),
+    (Flaw::Refuses(Request::Delete, Refusal::Unavailable), "cannot delete"),
+];
+
+#[tokio::test(start_paused = true)]
+async fn each_check_of_a_store_can_fail_and_leaves_nothing_behind() {
+    let mut missed = Vec::new();
+    for &(flaw, says) in UNFIT {
+        let store = FaultStore::new(1);
+        let tested = flaw.repository(&store).test().await.map_err(|e| e.to_string());
+        if !tested.as_ref().is_err_and(|error| error.contains(says)) {
+            missed.push(format!("{flaw:?}: {tested:?}"));
+        }
+        let can_delete = !matches!(flaw, Flaw::Refuses(Request::Delete, _));
+        assert_eq!(names(&store, "").await.is_empty(), can_delete, "{flaw:?}");
+    }
+    assert!(missed.is_empty(), "{missed:#?}");
+}
+
+#[tokio::test]
+async fn a_store_that_shuffles_its_listings_never_passes() {
+    for seed in 0..500 {
+        let tested = Flaw::ShufflesListings(seed).repository(&FaultStore::new(1)).test().await;
+        assert!(tested.is_err_and(|e| e.to_string().contains("not in the order")), "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn a_store_with_a_harmless_flaw_passes_with_the_rights_that_it_grants() {
+    // In memory, an upload in parts always overwrites.
+    let usual = StorePermissions { delete: true, overwrite: true, parts: false };
+    for (flaw, expected) in [
+        (Flaw::IncludesStart, usual),
+        (Flaw::Refuses(Request::CreateAgain, Refusal::Denied), usual),
+        (Flaw::Refuses(Request::Overwrite, Refusal::Denied), StorePermissions { overwrite: false, ..usual }),
+        (Flaw::Refuses(Request::Delete, Refusal::Denied), StorePermissions { delete: false, ..usual }),
+    ] {
+        assert_eq!(flaw.repository(&FaultStore::new(1)).test().await.unwrap(), expected, "{flaw:?}");
+    }
+}
 
 #[tokio::test]
 async fn a_store_that_ignores_conditional_create_is_rejected_before_anything_is_written() {
