@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-use mainstay_bucket::{Answer, Bucket, Request};
+use mainstay_bucket::{Answer, Behavior, Bucket, Request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::support::stores::no_cloud;
-use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, succeed, until};
+use crate::support::{BINARY, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
 
 /// What a command says after it has reached an empty bucket.
 const REACHED: &str = "there is no repository";
@@ -303,12 +303,61 @@ fn doctor_without(is_missing: fn(&Request) -> bool) -> (Bucket, serde_json::Valu
 }
 
 fn doctor(answer: impl Fn(&Request) -> Option<Answer> + Send + Sync + 'static) -> (Bucket, serde_json::Value) {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let bucket = Bucket::start();
     bucket.answer(answer);
-    let data = scratch.join("data").display().to_string();
-    let report = json(&["doctor", "--data", &data, "--repository", &bucket.url(), "--timeout", "60s"], &[0, 3, 4]);
+    let found = finding("repository", &["--repository", &bucket.url(), "--timeout", "60s"]);
     assert_eq!(bucket.names(""), [""; 0]);
-    (bucket, report["findings"].as_array().unwrap().iter().find(|f| f["check"] == "repository").unwrap().clone())
+    (bucket, found)
+}
+
+/// Returns the result of one check of `doctor` with these arguments.
+fn finding(check: &str, args: &[&str]) -> serde_json::Value {
+    let scratch = Scratch::new();
+    let data = scratch.join("data").display().to_string();
+    let report = json(&[&["doctor", "--data", &data], args].concat(), &[0, 3, 4]);
+    report["findings"].as_array().unwrap().iter().find(|f| f["check"] == check).unwrap().clone()
+}
+
+/// The checks of the store itself fail in the tests of the backup crate.
+#[test]
+fn doctor_finds_a_repository_that_is_missing_silent_or_unfit_for_the_settings() {
+    let undeletable = Bucket::start();
+    undeletable.set(Behavior { no_delete: true, ..Behavior::default() });
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = undeletable.url();
+    let silent = format!("--repository s3://bucket?endpoint=http://{} --timeout 1s", listener.local_addr().unwrap());
+    let pruned = format!("--repository {url} --timeout 60s --set backup.keep=7d");
+    let own_copy = format!("--repository {url} --set copy.repository={url}");
+    let copy = format!("s3://bucket/copy?endpoint={}", undeletable.endpoint());
+    let pruned_copy = format!("--repository {url} --timeout 60s --set copy.repository={copy} --set copy.keep=7d");
+    for (args, check, result, says) in [
+        ("", "repository", "warning", "all data is lost"),
+        (&silent, "repository", "problem", "no answer within 1 s"),
+        (&pruned, "repository", "warning", "cannot prune"),
+        (&own_copy, "copy", "problem", "the repository itself"),
+        (&pruned_copy, "copy", "warning", "cannot prune"),
+    ] {
+        let found = finding(check, &args.split_whitespace().collect::<Vec<_>>());
+        assert!(found["result"] == result && found.to_string().contains(says), "{args}: {found}");
+    }
+}
+
+#[test]
+fn doctor_says_that_uploads_in_parts_are_not_exclusive() {
+    let (_, found) = doctor_without(|r| r.parameter("uploadId").is_some() && r.headers.contains_key("if-none-match"));
+    assert!(found["result"] == "ok" && found.to_string().contains("parts are not exclusive"), "{found}");
+}
+
+#[test]
+fn commands_and_nodes_refuse_a_directory_bucket_without_a_request() {
+    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let url = format!("s3://fast--usw2-az1--x-s3/prod?endpoint={}", bucket.endpoint());
+    let data = scratch.join("data").display().to_string();
+    for command in [&["backup", "list"][..], &["doctor", "--data", &data], &["server", "--data", &data]] {
+        let out = mainstay(&[command, &["--repository", &url]].concat());
+        check_refusal(&out, command[0], 2, &["directory bucket", "not in the order", "general purpose bucket"]);
+    }
+    assert!(bucket.requests().is_empty());
 }
 
 #[test]

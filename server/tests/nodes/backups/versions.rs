@@ -119,6 +119,8 @@ fn doctor_states_what_protects_a_bucket_and_keeps_its_exit_code() {
         (versioning("<Status>Enabled</Status>"), Answer::refusal(404, "NoSuchObjectLockConfiguration", ""));
     for (versions, lock, says) in [
         (versioning(""), no_lock.clone(), ["keeps no versions", "cannot be brought back"]),
+        (versioning("<Status>Suspended</Status>"), no_lock.clone(), ["versioning is suspended", "has no lock"]),
+        (enabled.clone(), Answer::refusal(501, "NotImplemented", ""), ["keeps old versions", "does not tell"]),
         (enabled.clone(), no_lock, ["keeps old versions", "has no lock"]),
         (enabled.clone(), until("2999-03-04"), ["keeps old versions", "locked until 2999-03-04"]),
         (enabled, until("2001-03-04"), ["keeps old versions", "ended at 2001-03-04"]),
