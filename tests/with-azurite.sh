@@ -3,7 +3,7 @@
 #
 #   tests/with-azurite.sh cargo test --workspace -- --ignored in_any_store
 #
-# Needs azurite-blob (npm install azurite) and python3. The server listens only on a free port of this machine, and sends no telemetry.
+# Needs azurite-blob 3.37 or later (npm install azurite) and python3. The server listens only on a free port of this machine, and sends no telemetry.
 set -euo pipefail
 command -v azurite-blob >/dev/null || { echo "install Azurite with npm, and add azurite-blob to PATH" >&2; exit 1; }
 DIR=$(mktemp -d)
@@ -11,7 +11,8 @@ trap 'kill -KILL ${AZURITE:-} 2>/dev/null || true; wait 2>/dev/null; rm -rf "$DI
 
 PORT=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
 unset "${!AZURE_@}"
-export AZURE_STORAGE_USE_EMULATOR=true AZURITE_BLOB_STORAGE_URL=http://127.0.0.1:$PORT
+# With AZURE_STORAGE_USE_EMULATOR, the client would never send the start of a listing, as it does to Azure.
+export AZURE_STORAGE_ENDPOINT=http://127.0.0.1:$PORT/test AZURE_ALLOW_HTTP=true
 export AZURE_STORAGE_ACCOUNT_NAME=test AZURE_STORAGE_ACCOUNT_KEY=dGVzdC1zZWNyZXQ=
 AZURITE_ACCOUNTS=test:$AZURE_STORAGE_ACCOUNT_KEY azurite-blob --disableTelemetry --silent --location "$DIR" \
   --blobHost 127.0.0.1 --blobPort "$PORT" >"$DIR/log" 2>&1 &
