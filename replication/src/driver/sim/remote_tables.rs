@@ -261,8 +261,8 @@ fn a_primary_that_cannot_fetch_hands_over_to_a_complete_node_and_takes_a_full_tr
 #[test]
 fn a_transfer_that_replaces_a_stalled_download_uses_its_reserved_space() {
     play(async {
-        let (w, primary) = cluster(3).await;
-        let stalled = primary % 3 + 1;
+        // The primary hands over, and then needs a transfer.
+        let (w, stalled) = cluster(3).await;
         w.repository.lock().is_disk_full = true;
         w.repository.lock().states.insert(stalled, TableState::Stalled);
         sleep(ms(20_000)).await;
