@@ -10,7 +10,7 @@ use mainstay_engine::batch::Keyspace;
 use mainstay_engine::clock::SimClock;
 use mainstay_engine::exec::Progress;
 use mainstay_engine::fs::sim::SimFs;
-use mainstay_engine::fs::{Fs, OpenMode, write_atomic};
+use mainstay_engine::fs::{Fs, OpenMode, read_file, write_atomic};
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::{CheckpointFiles, manifest_tables};
@@ -118,7 +118,7 @@ async fn a_store_reads_and_writes_before_its_tables_are_local() {
     let checkpoint = store.checkpoint(&copy).unwrap();
     for table in &checkpoint.tables {
         let path = copy.join("tables").join(format!("{:032x}.table", table.id));
-        let bytes = mainstay_engine::fs::read_file(&remote, &path, u64::MAX).unwrap();
+        let bytes = read_file(&remote, &path, u64::MAX).unwrap();
         assert_eq!(*blake3::hash(&bytes).as_bytes(), table.blake3);
     }
     remote.remove_dir_all(&copy).unwrap();
@@ -235,7 +235,7 @@ async fn tables_that_the_engine_removes_or_replaces_are_not_fetched() {
     let _fetching = remote.fetch();
     restored.until_fetched().await;
     assert!(!removed.exists());
-    assert_eq!(mainstay_engine::fs::read_file(&remote, &replaced, 100).unwrap(), b"repaired");
+    assert_eq!(read_file(&remote, &replaced, 100).unwrap(), b"repaired");
 }
 
 #[tokio::test]
@@ -356,7 +356,8 @@ async fn the_reserved_space_goes_only_to_a_transfer() {
     let (env, _) = Env::sim(Arc::clone(&fs), Arc::clone(&clock), 1);
     let tables = restored.dir().join("tables");
     fs.prepare_dir(&tables).unwrap();
-    write_atomic(&*fs, &tables, "REMOTE", &std::fs::read(tables.join("REMOTE")).unwrap()).unwrap();
+    let list = read_file(&*Env::real().fs, &tables.join("REMOTE"), u64::MAX).unwrap();
+    write_atomic(&*fs, &tables, "REMOTE", &list).unwrap();
     fs.set_room(&tables, 1 << 20);
     for name in names(&restored.bucket, "sst").await {
         remove(&restored.bucket, &name).await;

@@ -3607,7 +3607,7 @@ pub struct ArchiveStatus {
     /// What `predicted_rto_ms` rests on. Releases before 0.9.0 leave it out, and predict the restore of one node.
     #[prost(message, optional, tag = "29")]
     pub prediction_basis: ::core::option::Option<PredictionBasis>,
-    /// What determines `needed_log_bytes_max`.
+    /// What determines `needed_log_bytes_max`. A replica reports only `LOG_BOUND_EXCEEDED`.
     #[prost(enumeration = "LogBound", tag = "30")]
     pub log_bound: i32,
 }
@@ -4183,7 +4183,7 @@ pub enum LogBound {
     Disk = 2,
     /// The limit of open files.
     OpenFiles = 3,
-    /// The primary has already deleted log that the archive needs.
+    /// The node has already deleted log that it does not know to be archived.
     Exceeded = 4,
 }
 impl LogBound {

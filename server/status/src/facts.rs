@@ -76,6 +76,10 @@ pub struct NodeFacts {
     /// stop.
     pub(crate) repository: Option<String>,
     pub(crate) backup_problem: Option<String>,
+    /// The oldest record in the node's log.
+    pub(crate) oldest_log_lsn: Option<u64>,
+    /// Whether the node had no room for log that it does not know to be archived.
+    pub(crate) has_given_up_log: bool,
     /// What endangers the node's backups, although they work now.
     pub(crate) backup_warnings: Vec<String>,
     /// What is still in the repository after an instant restore.
@@ -477,6 +481,8 @@ impl NodeFacts {
             lacks_address: s.lacks_address && s.members.len() > 1,
             repository: s.archive.as_ref().and_then(|a| text(&a.repository)),
             backup_problem: text(&s.backup_problem),
+            oldest_log_lsn: s.storage.map(|storage| storage.oldest_log_lsn),
+            has_given_up_log: s.archive.as_ref().is_some_and(|a| a.log_bound() == v1::LogBound::Exceeded),
             backup_warnings: s.backup_warnings.clone(),
             remote: s.remote_data.as_ref().map(remote),
             checks_users: s.checks_users,

@@ -74,6 +74,7 @@ pub fn judge(facts: &ClusterFacts) -> Vec<Finding> {
     };
     out.extend(facts.nodes().filter_map(|node| node::backup_problem(node, Some(primary))));
     out.extend(facts.nodes().filter_map(|node| members::differing_settings(node, primary)));
+    out.extend(repository::given_up_log(facts, primary));
     out.extend(repository::unused_points(facts, primary));
     for finding in as_primary(own, primary) {
         // A node that answers neither this command nor the primary is listed once.

@@ -1,6 +1,7 @@
 //! The rules for the archive, its copy, and the recovery objectives.
 
 use mainstay_proto::v1::LogBound;
+use mainstay_replication::rule::Part;
 
 use crate::facts::{ArchiveFacts, ClusterFacts, NewestBaseBackup, NodeFacts, PrimaryFacts, RepositoryFacts};
 use crate::format::size;
@@ -49,6 +50,33 @@ pub(super) fn findings(node: &NodeFacts, primary: &PrimaryFacts, archive: &Archi
     out.extend(archive.failing.iter().map(|text| Finding::new(Kind::UpkeepFailing, text)));
     out.extend(archive.unapplied.iter().map(|text| Finding::new(Kind::RetentionUnapplied, text)));
     out
+}
+
+/// Says which node should lead if only some have given up log that is not archived. Only the primary's log reaches the archive.
+pub(super) fn given_up_log(facts: &ClusterFacts, primary: &PrimaryFacts) -> Vec<Finding> {
+    let Some(own) = facts.nodes().find(|node| node.id == primary.id) else { return Vec::new() };
+    let votes = |node: &&NodeFacts| primary.members.iter().any(|m| m.id == node.id && m.part == Some(Part::Voter));
+    let replicas = facts.nodes().filter(|node| node.id != own.id && node.oldest_log_lsn.is_some()).filter(votes);
+    if own.has_given_up_log {
+        let with_more = replicas.filter(|node| !node.has_given_up_log && node.oldest_log_lsn < own.oldest_log_lsn);
+        let advice = with_more.min_by_key(|node| node.oldest_log_lsn).map(|NodeFacts { id, .. }| {
+            format!(
+                "archive: node {id} has older log than the primary, which may avoid the gap: run \
+                 `mainstay cluster switchover --to {id}` before the repository is back"
+            )
+        });
+        return advice.map(|text| Finding::new(Kind::ArchiveBehind, text)).into_iter().collect();
+    }
+    // A replica learns late how far the archive has come.
+    let first_needed = own.watermarks.archived + 1;
+    let lacking = replicas.filter(|node| node.has_given_up_log && node.oldest_log_lsn > Some(first_needed));
+    let warning = |NodeFacts { id, .. }: &NodeFacts| {
+        let text = format!(
+            "archive: node {id} had no room for all log that is not archived, so the archive gets a gap if that node becomes the primary"
+        );
+        Finding::new(Kind::ArchiveBehind, text).on(*id)
+    };
+    lacking.map(warning).collect()
 }
 
 /// Names the restore points that no member needs. That is known only while all of them keep up, and have all their tables.

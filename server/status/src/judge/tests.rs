@@ -77,6 +77,14 @@ pub(crate) fn primary(facts: &mut ClusterFacts) -> &mut PrimaryFacts {
     primary
 }
 
+/// Sets for each node where its log begins, and whether it has given up older log.
+fn oldest_log(facts: &mut ClusterFacts, nodes: [(u64, bool); 3]) {
+    for (id, (lsn, has_given_up)) in (1..).zip(nodes) {
+        node(facts, id).oldest_log_lsn = Some(lsn);
+        node(facts, id).has_given_up_log = has_given_up;
+    }
+}
+
 /// Lets `bytes` of at most 1024 wait for the archive.
 fn backlog(facts: &mut ClusterFacts, bytes: u64, bound: LogBound) {
     let archive = archive(facts);
@@ -298,6 +306,10 @@ const TABLE: &[Row] = &[
     (1, |f| backlog(f, 513, LogBound::Setting), &[(Kind::ArchiveBehind, "to the repository, or remove that setting and restart")]),
     (1, |f| backlog(f, 513, LogBound::OpenFiles), &[(Kind::ArchiveBehind, "the limit of open files leaves room for 511 B more")]),
     (1, |f| backlog(f, 513, LogBound::Unspecified), &[(Kind::ArchiveBehind, "the primary leaves room for 511 B more")]),
+    (3, |f| oldest_log(f, [(1, false), (1, false), (9000, true)]), &[(Kind::ArchiveBehind, "node 3 had no room for all log")]),
+    (3, |f| oldest_log(f, [(1, false), (1, false), (1, true)]), &[]),
+    (3, |f| oldest_log(f, [(9000, true), (5, false), (1, false)]), &[(Kind::ArchiveBehind, "`mainstay cluster switchover --to 3`")]),
+    (3, |f| oldest_log(f, [(9000, true), (8000, true), (9000, false)]), &[]),
     (1, |f| backlog(f, 1024, LogBound::Exceeded), &[(Kind::ArchiveBehind, "had no room for all log")]),
     (1, |f| (archive(f).needed_log_bytes, archive(f).needed_log_bytes_max) = (1 << 40, None), &[]),
     (1, |f| { backlog(f, 24, LogBound::Disk); archive(f).repository.error = Some("denied".into()); },

@@ -125,16 +125,8 @@ async fn state(node: &Node) -> v1::StatusResponse {
         survival::add(driver, archived.as_ref().map(|(_, archiver)| archiver), &mut out);
         add_lags(driver, disk_query, &mut out.peers).await;
     }
-    out.archive = archived.clone().map(|(repository, s)| v1::ArchiveStatus {
-        repository,
-        lag_ms: lag_ms.unwrap_or(0),
-        lag_unknown: lag_ms.is_none(),
-        no_base: driver.store().is_some_and(|store| leads && lacks_base(archive, store, &s)),
-        ..archive_status(archive, s)
-    });
-    if leads && let (Some(status), Some(store), Some((_, archiver))) = (&mut out.archive, driver.store(), archived) {
-        needed_log::add(archive, store, &archiver, status);
-        repository::add(node, store, status).await;
+    if let Some((repository, archiver)) = archived {
+        out.archive = Some(of_archive(node, leads, repository, archiver, lag_ms).await);
     }
     set_origin(archive, &mut out);
     out.hook_waits = archive.ownership.hook_waits_for_repository(driver);
@@ -303,6 +295,33 @@ async fn archive_lag_ms(
         }
     };
     Some(age_ms(store, ts))
+}
+
+/// Returns the part of the status about the archive in `repository`. `lag_ms` is `None` if it could not be measured.
+async fn of_archive(
+    node: &Node,
+    leads: bool,
+    repository: String,
+    archiver: ArchiveStatus,
+    lag_ms: Option<u64>,
+) -> v1::ArchiveStatus {
+    let Node { driver, archive, .. } = node;
+    let mut status = v1::ArchiveStatus {
+        repository,
+        lag_ms: lag_ms.unwrap_or(0),
+        lag_unknown: lag_ms.is_none(),
+        ..archive_status(archive, archiver.clone())
+    };
+    match driver.store() {
+        Some(store) if leads => {
+            status.no_base = lacks_base(archive, store, &archiver);
+            needed_log::add_of_primary(archive, store, &archiver, &mut status);
+            repository::add(node, store, &mut status).await;
+        }
+        Some(store) => needed_log::add_of_replica(archive, store, &mut status),
+        None => {}
+    }
+    status
 }
 
 fn spare_after_ms(rule: &CommitRule) -> u64 {

@@ -9,8 +9,20 @@ use mainstay_proto::v1::{self, LogBound};
 
 use crate::archive::Archive;
 
+/// Adds whether a replica has given up log that the archive may need.
+pub(super) fn add_of_replica(archive: &Archive, store: &Store, status: &mut v1::ArchiveStatus) {
+    if archive.retention.room(store) == ArchiveRoom::GivenUp {
+        status.set_log_bound(LogBound::Exceeded);
+    }
+}
+
 /// Adds how much log a primary's archiver still needs, and the size at which the archive would get a gap.
-pub(super) fn add(archive: &Archive, store: &Store, archiver: &ArchiveStatus, status: &mut v1::ArchiveStatus) {
+pub(super) fn add_of_primary(
+    archive: &Archive,
+    store: &Store,
+    archiver: &ArchiveStatus,
+    status: &mut v1::ArchiveStatus,
+) {
     let bytes = match archiver.state {
         // The archiver is about to find the end of the archive.
         ArchiverState::Starting if archiver.last_error.is_none() => 0,

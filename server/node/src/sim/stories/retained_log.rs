@@ -87,6 +87,24 @@ fn with_ten_times_the_limit_free_the_archive_has_no_gap_even_after_a_failover() 
 }
 
 #[test]
+fn status_names_the_node_that_can_still_avoid_the_gap() {
+    play(async |w| {
+        let (primary, end) = cut_off(w, &EAST, 64 * KIB, 4000 * KIB, &[]).await;
+        let small = primary % 3 + 1;
+        let fs = Arc::clone(&w.machine(small).fs);
+        fs.set_capacity(fs.allocated() + 300 * KIB);
+        write_until(w, primary, || !has_log_after(w, small, end)).await.unwrap();
+        w.until_warned(&EAST, &[&format!("node {small} had no room for all log")]).await;
+        w.switch_over(primary, small).await.unwrap();
+        w.until_warned(&EAST, &["has older log than the primary"]).await;
+        w.switch_over(small, primary).await.unwrap();
+        w.set_down(FIRST, false);
+        w.check(&EAST, 0).await;
+        assert!(w.verify(FIRST).await.accepted_gaps.is_empty());
+    });
+}
+
+#[test]
 fn an_enforced_rpo_stops_writes_instead() {
     play(async |w| {
         let settings = ["recovery.rpo=1h", "recovery.enforce_rpo=true"];
