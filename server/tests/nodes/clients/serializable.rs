@@ -167,11 +167,15 @@ impl Workload {
 
     /// Waits for this many more transactions.
     async fn progress(&mut self, count: usize) {
-        let goal = self.records.lock().len() + count;
-        let done = until("transactions", async || self.records.lock().len(), |len| *len >= goal);
-        tokio::select! {
-            _ = done => {}
-            ended = self.clients.join_next() => panic!("a client has failed: {ended:?}"),
+        let mut done = self.records.lock().len();
+        let goal = done + count;
+        // A busy machine may need long for all of them, so only a lack of progress times out.
+        while done < goal {
+            let more = until("transactions", async || self.records.lock().len(), |len| *len > done);
+            done = tokio::select! {
+                len = more => len,
+                ended = self.clients.join_next() => panic!("a client has failed: {ended:?}"),
+            };
         }
     }
 
