@@ -132,18 +132,25 @@ async fn status_warns_before_unarchived_log_is_deleted() {
     let (scratch, bucket) = (Scratch::new(), Bucket::start());
     let (node, client, end) = alone(&scratch, &bucket, "4MiB").await;
     let mut written = Written::default();
-    // There must be no other warning while the archive only needs the current segment.
+    // While half of the room is left, `status` only names the refusal and that room.
     let warning = loop {
         let (said, needed) = attention(&node);
         if needed > 2 << 20 {
             break said;
         }
         let said: Vec<String> = serde_json::from_str(&said).unwrap();
-        assert!(matches!(&said[..], [refusal] if refusal.contains("Access Denied")), "at {needed} bytes: {said:?}");
+        let (refusal, others) = said.split_first().unwrap();
+        assert!(refusal.contains("Access Denied"), "at {needed} bytes: {said:?}");
+        assert_eq!(others.len(), usize::from(needed > 0), "at {needed} bytes: {said:?}");
+        assert!(
+            others.iter().all(|room| room.contains("leaves room for") && !room.contains("gap")),
+            "at {needed} bytes: {said:?}"
+        );
         assert!(written.records < 2 * BATCHES * BATCH, "no warning");
         written.batch(&client).await;
     };
     assert!(warning.contains("storage.retained_log_bytes leaves room for 1."), "{warning}");
+    assert!(warning.contains("then the archive gets a gap"), "{warning}");
     let text = mainstay(&["status", "--endpoints", &node.client]);
     assert_eq!(text.status.code(), Some(3));
     assert!(String::from_utf8_lossy(&text.stdout).contains("\nattention: archive: 2."), "{text:?}");
