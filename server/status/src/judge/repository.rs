@@ -152,7 +152,8 @@ fn backlog(archive: &ArchiveFacts, is_behind: bool) -> Option<Finding> {
         LogBound::Setting => ("storage.retained_log_bytes", ", or remove that setting and restart the nodes"),
         LogBound::Unspecified => ("the primary", ""),
     };
-    let (needed, room) = (size::bytes(needed), size::bytes(room));
+    let needed = size::bytes(needed);
+    let room = size::bytes(room);
     let facts = format!("archive: {needed} of the log are not archived yet, and {limit} leaves room for {room} more");
     let text = match is_short {
         true => format!("{facts}; then the archive gets a gap: repair access to the repository{remedy}"),
