@@ -104,9 +104,10 @@ impl Retained {
     }
 
     fn renew(&mut self, store: &Store) {
-        // The slot has its allowance from the start, because another thread may release log at once.
-        self.slot = Some(store.log().slot_with_allowance("archiver", self.at, self.allowance()));
-        self.update_slot();
+        // Another thread may release log at any time, so the new slot is complete before the old one goes.
+        let slot = store.log().slot_with_allowance("archiver", self.at, self.allowance());
+        slot.set_pinned(self.priority == LogPriority::AboveWrites);
+        self.slot = Some(slot);
     }
 
     /// After a gap, the archive continues with a base backup. So the log until then is not worth a full disk.

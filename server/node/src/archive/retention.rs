@@ -35,6 +35,8 @@ impl RetainedLog {
     /// Retains the whole log until it is known whether the cluster has a repository, and where its archive ends. Call this before the
     /// store's workers start, because they delete old log.
     pub fn retain_log(&self, store: &Store) {
+        // The stored settings may enforce the RPO, and records can arrive before they are read.
+        self.retention.set_priority(LogPriority::AboveWrites);
         self.retention.reset(store, Lsn::ZERO);
         self.is_started.send_replace(true);
     }
