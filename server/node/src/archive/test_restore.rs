@@ -47,6 +47,9 @@ const BYTES_MAX: u64 = 4 << 30;
 const SPACE_FACTOR: u64 = 4;
 /// Maximum download rate in bytes per second, as an argument.
 const MAX_RATE: &str = "32MiB";
+/// Beside a busy thread, this gives a test a tenth of a core. The lowest priority gives it a seventieth, so the test of a sound backup
+/// could run into its timeout.
+const NICENESS: i32 = 10;
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The result of a test restore.
@@ -321,7 +324,7 @@ impl RepositoryTester {
             .context("cannot start a process for the test restore")?;
         // Without an ID, the call would change this process.
         if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)
-            && let Err(e) = setpriority_process(Some(pid), 19)
+            && let Err(e) = setpriority_process(Some(pid), NICENESS)
         {
             tracing::debug!(error = %e, "cannot lower the priority of the test restore");
         }
