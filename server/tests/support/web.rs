@@ -8,6 +8,7 @@ use mainstay_client::Tls;
 use reqwest::header::HeaderValue;
 use reqwest::{Certificate, ClientBuilder, Identity, redirect};
 use serde_json::{Value, json};
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::{PATIENCE, RUNTIME, TestNode, free_port, until};
 
@@ -91,21 +92,26 @@ const PREPARE_CLICK: &str = "
     window.addEventListener('click', window.filterClick, {capture: true});
 ";
 
+/// Browsers run one at a time. Several of them take so much processor time that the nodes of other tests miss their deadlines.
+static BROWSER_LOCK: Mutex<()> = Mutex::const_new(());
+
 /// A browser without a window.
 pub struct Browser {
     driver: Child,
     address: String,
     session: String,
+    _lock: MutexGuard<'static, ()>,
 }
 
 impl Browser {
-    /// Starts Chromium with its driver. Their versions must match.
+    /// Starts Chromium with its driver, as soon as no other browser runs. Their versions must match.
     pub async fn start(profile: &Path) -> Self {
+        let lock = BROWSER_LOCK.lock().await;
         let port = free_port();
         let driver = Command::new("chromedriver").arg(format!("--port={port}")).stdout(Stdio::null()).spawn();
         let driver = driver.expect("cannot start chromedriver");
         let address = format!("127.0.0.1:{port}");
-        let mut browser = Self { driver, address, session: String::new() };
+        let mut browser = Self { driver, address, session: String::new(), _lock: lock };
         until("chromedriver", || async { TcpStream::connect(&browser.address).is_ok() }, |up| *up).await;
         let flags = "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking \
                      --disable-component-update --disable-sync --disable-dev-shm-usage --window-size=1200,1600";
@@ -202,8 +208,10 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        if !self.session.is_empty() && !std::thread::panicking() {
-            self.call("DELETE", &format!("/session/{}", self.session), &json!({})).unwrap();
+        if !self.session.is_empty() {
+            // Chromium would outlive its driver. In a failed test, a second panic on this thread would abort all tests.
+            let close = || self.call("DELETE", &format!("/session/{}", self.session), &json!({}));
+            let _ = std::thread::scope(|scope| scope.spawn(close).join());
         }
         let _ = self.driver.kill();
         let _ = self.driver.wait();
