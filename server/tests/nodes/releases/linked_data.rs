@@ -16,6 +16,7 @@
 //! back, so these tests see the same data in every year until then.
 
 use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
@@ -39,8 +40,20 @@ const LOCK_PORT: u16 = 11300;
 /// The ID of the lease, and its time to live in seconds.
 const LEASE: (i64, i64) = (7, 9_000_000_000);
 
-/// Waits until no other test runs the sample.
+/// Waits until no other test runs the sample, and the nodes of the last one are gone.
 pub(super) async fn lock_ports() -> TcpListener {
+    let lock = take_lock().await;
+    // On a busy machine, a killed node can keep its ports for longer than its test waits.
+    for port in EU_PORTS.into_iter().chain([US_PORT]) {
+        let connect = || tokio::net::TcpStream::connect(("127.0.0.1", port));
+        let is_refused =
+            |answer: &io::Result<_>| answer.as_ref().is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused);
+        until(&format!("the release of port {port}"), connect, is_refused).await.unwrap_err();
+    }
+    lock
+}
+
+async fn take_lock() -> TcpListener {
     let end = Instant::now() + 10 * PATIENCE;
     loop {
         match TcpListener::bind(("127.0.0.1", LOCK_PORT)) {
