@@ -210,8 +210,9 @@ impl Drop for Browser {
     fn drop(&mut self) {
         if !self.session.is_empty() {
             // Chromium would outlive its driver. In a failed test, a second panic on this thread would abort all tests.
-            let close = || self.call("DELETE", &format!("/session/{}", self.session), &json!({}));
-            let _ = std::thread::scope(|scope| scope.spawn(close).join());
+            let close = || self.call("DELETE", &format!("/session/{}", self.session), &json!({})).unwrap();
+            let closed = std::thread::scope(|scope| scope.spawn(close).join());
+            assert!(closed.is_ok() || std::thread::panicking(), "the browser does not close");
         }
         let _ = self.driver.kill();
         let _ = self.driver.wait();
