@@ -98,6 +98,9 @@ destroy() {
   for host; do
     ip link delete "$host"
     kill -KILL "$(first_process "$host")"
+  done
+  # An exit can take longer than an election, so no machine may outlive the wait for another one.
+  for host; do
     timeout 60 tail --pid "$(cat "$WORK/$host/parent")" --sleep-interval 0.1 -f /dev/null
   done
 }

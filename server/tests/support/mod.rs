@@ -162,10 +162,7 @@ impl TestNode {
 
     /// Kills the process and waits for it to exit.
     pub fn kill(&mut self) {
-        if self.is_running() {
-            self.signal(Signal::KILL);
-            self.ended();
-        }
+        kill_together([self]);
     }
 
     /// Stops the process with SIGTERM. Panics if it exits with an error.
@@ -237,6 +234,18 @@ impl TestNode {
 
     pub fn is_running(&self) -> bool {
         self.process.is_some()
+    }
+}
+
+/// Kills the running ones of these nodes at the same moment, and waits for them to exit. On a busy machine, an exit can take
+/// longer than an election, so nodes that are killed one after the other may still choose a new primary.
+pub fn kill_together<'a>(nodes: impl IntoIterator<Item = &'a mut TestNode>) {
+    let running: Vec<&mut TestNode> = nodes.into_iter().filter(|node| node.is_running()).collect();
+    for node in &running {
+        node.signal(Signal::KILL);
+    }
+    for node in running {
+        node.ended();
     }
 }
 
@@ -348,7 +357,7 @@ impl Cluster {
             let builder = Client::builder().endpoints([&self.node(lead).client]).timeout(Duration::from_secs(1));
             let alone = builder.no_retries().connect().unwrap();
             alone.get(key).await.unwrap();
-            self.nodes.iter_mut().filter(|n| n.id != lead).for_each(TestNode::kill);
+            kill_together(self.nodes.iter_mut().filter(|n| n.id != lead));
             let refused = alone.put(key, value).await.unwrap_err();
             if refused.class() == ErrorClass::Indeterminate {
                 return lead;

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::stores::{ACCESS_DENIED, S3, any_store, forbidding, shown, unique};
 use crate::support::{
-    BINARY, Cluster, PATIENCE, Scratch, TestNode, assert_same, check_refusal, json, read_jsonl, sample, succeed, until,
+    BINARY, Cluster, PATIENCE, Scratch, TestNode, assert_same, check_refusal, json, kill_together, read_jsonl, sample,
+    succeed, until,
 };
 use mainstay_client::{Ack, Client, Write};
 use serde_json::Value;
@@ -255,8 +256,8 @@ async fn a_lost_cluster_is_restored_after_a_failover_in_any_store() {
     let mut end = history.last().clone();
     end.lsn = last.lsn;
     end.all.insert("last".into(), "one".into());
-    for node in &mut cluster.nodes {
-        node.kill();
+    kill_together(&mut cluster.nodes);
+    for node in &cluster.nodes {
         std::fs::remove_dir_all(&node.data).unwrap();
     }
     restore_and_compare(&scratch, &url, "latest", &["--to-latest"], &end).kill();

@@ -10,7 +10,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 use tonic::{Request, Response, Status};
 
 use crate::support::web::{exchange, http};
-use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
+use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, kill_together, mainstay, succeed, until};
 
 /// Returns the header of an HTTP answer about a key.
 fn over_http(node: &TestNode) -> Option<String> {
@@ -42,7 +42,7 @@ async fn the_header_changes_only_with_the_timeline() {
     succeed(&["cluster", "switchover", "--endpoints", &nodes]);
     cluster.settled().await;
     assert_eq!(shared(&cluster).await, first, "after a switchover");
-    cluster.nodes.iter_mut().for_each(TestNode::kill);
+    kill_together(&mut cluster.nodes);
     cluster.start();
     let lead = cluster.settled().await.node_id;
     assert_eq!(shared(&cluster).await, first, "after a restart of all nodes");

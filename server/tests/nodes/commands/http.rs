@@ -1,7 +1,7 @@
 //! The HTTP port of real nodes: metrics and health checks.
 
 use crate::support::web::{exchange, get, http, request};
-use crate::support::{Cluster, Scratch, TestNode, mainstay, succeed, until};
+use crate::support::{Cluster, Scratch, TestNode, kill_together, mainstay, succeed, until};
 
 /// Returns the value of a sample, given as in the output.
 fn sample(text: &str, name: &str) -> Option<f64> {
@@ -34,9 +34,7 @@ async fn metrics_and_health_checks_follow_the_state_of_the_node() {
     assert_eq!(sample(&get(replica, "/metrics").1, "mainstay_tolerated_failures"), None, "only the primary knows it");
 
     // A primary without the others cannot prove that it is still the primary.
-    for id in &others {
-        cluster.node(*id).kill();
-    }
+    kill_together(cluster.nodes.iter_mut().filter(|node| others.contains(&node.id)));
     let node = cluster.node(first);
     until("a node alone to be not the primary", || async { get(node, "/primary").0 }, |code| *code == 503).await;
     until(

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use mainstay_drill::process::NodeProcess;
+use mainstay_drill::process::{NodeProcess, Signal};
 
 use crate::support::stores::no_cloud;
 use crate::support::{BINARY, PATIENCE, Scratch, check_refusal, until};
@@ -27,7 +27,8 @@ fn run(dir: &Path, script: &str) -> Output {
 }
 
 fn stdout(out: Output) -> String {
-    assert!(out.status.success(), "{out:?}");
+    let [errors, printed] = [&out.stderr, &out.stdout].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(out.status.success(), "a command ended with {}:\n{errors}{printed}", out.status);
     String::from_utf8(out.stdout).unwrap()
 }
 
@@ -262,7 +263,13 @@ async fn a_cluster_from_init_returns_by_the_runbook_with_its_data_its_users_and_
     let old_mode = async || admin("rm -rf trial; mainstay restore --to-latest --data trial -o json");
     let has_mode = |out: &Output| String::from_utf8_lossy(&out.stdout).contains("sync --min-in-sync 2");
     until("the mode in the repository", old_mode, has_mode).await;
-    drop(nodes);
+    // If the primary died first, the others could still begin an epoch, and the restore would miss its first record.
+    for node in &nodes {
+        node.signal(Signal::KILL).unwrap();
+    }
+    for mut node in nodes {
+        node.exited(PATIENCE).await.unwrap();
+    }
     std::fs::remove_dir_all(scratch.join("prod/data")).unwrap();
     let without_key = run(scratch.path(), "mainstay backup list --repository file://$PWD/prod/repository");
     check_refusal(&without_key, "no key", 1, &["encrypted"]);

@@ -9,7 +9,9 @@ use std::sync::{Arc, Condvar, Mutex, mpsc};
 use mainstay_bucket::{Answer, Behavior, Bucket};
 
 use crate::support::web::{get, http};
-use crate::support::{Cluster, PATIENCE, Scratch, Signal, TestNode, check_refusal, json, succeed, system, until};
+use crate::support::{
+    Cluster, PATIENCE, Scratch, Signal, TestNode, check_refusal, json, kill_together, succeed, system, until,
+};
 
 /// The reports that systemd receives from a service.
 struct Systemd(mpsc::Receiver<String>);
@@ -112,12 +114,11 @@ async fn a_restored_node_that_others_joined_reports_to_systemd_without_leading()
         until_status(cluster.node(id), "/readyz", 200).await;
     }
     cluster.whole().await;
-    cluster.node(1).kill();
-    cluster.node(2).kill();
+    kill_together(&mut cluster.nodes[..2]);
     for without_primary in [3, 4] {
         until_status(cluster.node(without_primary), "/readyz", 503).await;
     }
-    cluster.nodes.iter_mut().for_each(TestNode::kill);
+    kill_together(&mut cluster.nodes);
     cluster.node(1).start();
     systemd.wait_for("READY=1");
     assert_eq!(get(cluster.node(1), "/readyz").0, 503);

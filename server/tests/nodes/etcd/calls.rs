@@ -13,7 +13,7 @@ use tonic_health::pb::health_client::HealthClient;
 use super::watch::{Watches, watch};
 use super::{bytes, channel, cluster, prefix, url};
 use crate::support::web::request;
-use crate::support::{Scratch, until};
+use crate::support::{Scratch, kill_together, until};
 
 fn with_primary<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -39,7 +39,7 @@ async fn a_replica_knows_the_writes_of_its_client_and_says_when_it_has_no_primar
     }
     let local = RangeRequest { serializable: true, ..prefix("k") };
     kv.range(with_primary(local.clone())).await.unwrap();
-    cluster.nodes.iter_mut().filter(|node| node.id != replica).for_each(|node| node.kill());
+    kill_together(cluster.nodes.iter_mut().filter(|node| node.id != replica));
     let refused =
         until("a refusal", async || kv.clone().range(with_primary(local.clone())).await, Result::is_err).await;
     assert_eq!(refused.unwrap_err().message(), "etcdserver: no leader");

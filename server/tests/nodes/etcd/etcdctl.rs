@@ -12,7 +12,7 @@ use tokio::process::Command;
 use tonic::transport::Channel;
 
 use super::{RealEtcd, cluster, enable, prefix, program, url};
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, succeed, until};
+use crate::support::{Cluster, PATIENCE, Scratch, kill_together, succeed, until};
 
 /// Commands that etcd executes and Mainstay refuses, and what the error recommends.
 const REFUSED: [(&str, &str); 5] = [
@@ -138,7 +138,7 @@ async fn an_operator_finds_all_members_compares_them_and_moves_the_primary() {
     run(&format!("move-leader {}", primary % 3 + 1)).await.unwrap();
     assert_eq!(cluster.whole().await.node_id, primary % 3 + 1);
 
-    cluster.nodes.iter_mut().filter(|node| node.id != primary).for_each(TestNode::kill);
+    kill_together(cluster.nodes.iter_mut().filter(|node| node.id != primary));
     until(
         "the loss of the primary",
         || run("endpoint status"),

@@ -19,7 +19,7 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 use tonic::{Request, Status, Streaming};
 
 use super::{RealEtcd, bytes, channel, cluster, enable, prefix, url};
-use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, succeed, until};
+use crate::support::{Cluster, PATIENCE, Scratch, TestNode, json, kill_together, succeed, until};
 
 pub(super) struct Watches {
     requests: mpsc::Sender<WatchRequest>,
@@ -395,7 +395,7 @@ async fn a_lost_majority_ends_streams_that_need_a_leader_and_a_forced_promotion_
     let mut strict = Watches::open(channel(cluster.node(survivor)), &[("hasleader", "true")]).await.unwrap();
     let mut patient = Watches::at(cluster.node(survivor)).await;
     patient.create(watch("key", 0)).await;
-    cluster.nodes.iter_mut().filter(|node| node.id != survivor).for_each(TestNode::kill);
+    kill_together(cluster.nodes.iter_mut().filter(|node| node.id != survivor));
     let ended = strict.try_next().await.unwrap_err();
     assert_eq!((ended.code(), ended.message()), (tonic::Code::Unavailable, "etcdserver: no leader"));
     assert!(!idle.create(watch("key", 0)).await.canceled, "a cluster without writes still has its primary");

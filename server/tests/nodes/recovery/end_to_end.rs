@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::support::stores::S3;
 use crate::support::{
-    Cluster, Scratch, TestNode, assert_same, package_index, read_jsonl, sample, succeed, write_jsonl,
+    Cluster, Scratch, TestNode, assert_same, kill_together, package_index, read_jsonl, sample, succeed, write_jsonl,
 };
 use mainstay_client::{Client, Write};
 
@@ -32,8 +32,8 @@ async fn round_trip(scratch: &Scratch, bucket: &str, input: &Path, records: &BTr
     client.wait_archived().await.unwrap();
     let damaged = read_jsonl(&succeed(&["export", "debian/", "--endpoints", &endpoints]));
     assert!(damaged.len() < records.len(), "the damage did nothing");
-    for node in &mut cluster.nodes {
-        node.kill();
+    kill_together(&mut cluster.nodes);
+    for node in &cluster.nodes {
         std::fs::remove_dir_all(&node.data).unwrap();
     }
 

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::support::{
-    BINARY, Cluster, Scratch, TestNode, check_refusal, json, mainstay, read_jsonl, refused, replaced, succeed, until,
+    BINARY, Cluster, Scratch, TestNode, check_refusal, json, kill_together, mainstay, read_jsonl, refused, replaced,
+    succeed, until,
 };
 
 fn started(scratch: &Scratch, args: &[&str]) -> TestNode {
@@ -78,7 +79,7 @@ async fn a_witness_with_its_old_votes_joins_a_restored_cluster_only_if_told_to()
     cluster.start();
     cluster.settled().await;
     succeed(&["backup", "create", "--endpoints", &cluster.endpoint_list()]);
-    cluster.nodes.iter_mut().for_each(TestNode::kill);
+    kill_together(&mut cluster.nodes);
     let seed = cluster.node(1);
     (seed.data, seed.args) = (scratch.join("restored"), Vec::new());
     let restored =

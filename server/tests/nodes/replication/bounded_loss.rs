@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::support::{
-    Cluster, PATIENCE, Scratch, TestNode, check_refusal, json, mainstay, refused, replaced, tls, until,
+    Cluster, PATIENCE, Scratch, TestNode, check_refusal, json, kill_together, mainstay, refused, replaced, tls, until,
 };
 use mainstay_client::{Ack, Client, Consistency, Lease, Operation, ReadOptions, Tls, Write};
 
@@ -46,7 +46,7 @@ async fn write_alone(cluster: &mut Cluster) -> (u64, String, u64) {
     let end = Instant::now() + PATIENCE;
     for attempt in 0.. {
         let id = cluster.settled().await.node_id;
-        replicas(cluster, id).for_each(TestNode::kill);
+        kill_together(replicas(cluster, id));
         let key = format!("lost/{attempt}");
         match impatient(cluster, id).put(&*key, "1").await {
             Ok(written) => {

@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mainstay_client::{Client, Write};
 
-use crate::support::{BINARY, Cluster, PATIENCE, Scratch, TestNode, json, succeed, until, web, wrong_clock};
+use crate::support::{
+    BINARY, Cluster, PATIENCE, Scratch, TestNode, json, kill_together, succeed, until, web, wrong_clock,
+};
 
 /// Returns by how many minutes the time of a new write is ahead of the real time.
 async fn minutes_ahead(cluster: &Cluster) -> i64 {
@@ -26,7 +28,7 @@ async fn a_node_that_returns_with_a_wrong_clock_does_not_move_the_time() {
         cluster.start();
         succeed(&["put", "session", "1", "--ttl", "30m", "--endpoints", &cluster.endpoint_list()]);
         cluster.settled().await;
-        cluster.nodes.iter_mut().filter(|node| node.id < 3 || restarts).for_each(TestNode::kill);
+        kill_together(cluster.nodes.iter_mut().filter(|node| node.id < 3 || restarts));
         cluster.node(2).env.clone_from(&ahead);
         cluster.nodes[1..].iter_mut().filter(|node| !node.is_running()).for_each(TestNode::start);
         assert_eq!(minutes_ahead(&cluster).await, 0, "{restarts}");

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::support::{Cluster, Scratch, TestNode, json, mainstay, replaced, succeed, until};
+use crate::support::{Cluster, Scratch, TestNode, json, kill_together, mainstay, replaced, succeed, until};
 
 const VALUE: &str = "a value that is easy to find in the log";
 
@@ -77,7 +77,7 @@ async fn a_damaged_voter_keeps_its_files_until_the_others_have_elected_a_primary
     cluster.start();
     cluster.client().put("k", VALUE).await.unwrap();
     cluster.settled().await;
-    cluster.nodes.iter_mut().for_each(TestNode::kill);
+    kill_together(&mut cluster.nodes);
     flip(&cluster.node(1).data.join("manifest/CURRENT"), 3);
     cluster.node(2).start();
     cluster.node(1).spawn();
@@ -96,7 +96,7 @@ async fn after_two_wiped_disks_status_names_the_command_that_helps() {
     cluster.start();
     cluster.client().put("k", VALUE).await.unwrap();
     cluster.settled().await;
-    cluster.nodes[1..].iter_mut().for_each(TestNode::kill);
+    kill_together(&mut cluster.nodes[1..]);
     for node in &mut cluster.nodes[1..] {
         fs::remove_dir_all(&node.data).unwrap();
         node.start();

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::{
-    BINARY, Cluster, Scratch, Signal, TestNode, assert_same, json, read_jsonl, sample, succeed, until, web, write_jsonl,
+    BINARY, Cluster, Scratch, Signal, TestNode, assert_same, json, kill_together, read_jsonl, sample, succeed, until,
+    web, write_jsonl,
 };
 use mainstay_client::{Client, Write};
 
@@ -127,10 +128,10 @@ async fn stop_with_a_write_that_no_replica_has(steps_down: bool) {
     for _attempt in 0..10 {
         cluster.nodes.iter_mut().filter(|node| !node.is_running()).for_each(TestNode::start);
         let lead = cluster.settled().await.node_id;
-        cluster.nodes[..3].iter_mut().filter(|node| node.id != lead).for_each(TestNode::kill);
+        kill_together(cluster.nodes[..3].iter_mut().filter(|node| node.id != lead));
         if cluster.node(lead).run(&["put", "k", "1", "--timeout", "2s"]).status.success() {
             if steps_down {
-                cluster.nodes[3..].iter_mut().for_each(TestNode::kill);
+                kill_together(&mut cluster.nodes[3..]);
                 let (client, address) = (cluster.client(), &cluster.node(lead).client);
                 let role = async || client.status(address).await.unwrap().role;
                 until("the primary to step down", role, |role| role != "primary").await;

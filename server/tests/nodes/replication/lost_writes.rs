@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::support::{Cluster, Scratch, json, mainstay, succeed, until};
+use crate::support::{Cluster, Scratch, json, kill_together, mainstay, succeed, until};
 use mainstay_client::{Client, StatusResponse, Write};
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ impl Divided {
     /// Stops the replicas. Returns a client that uses only the primary.
     fn isolate(&mut self) -> Client {
         let address = self.cluster.node(self.primary).client.clone();
-        self.cluster.nodes.iter_mut().filter(|n| n.id != self.primary).for_each(|n| n.kill());
+        kill_together(self.cluster.nodes.iter_mut().filter(|n| n.id != self.primary));
         let client = Client::builder().endpoints([address]).timeout(Duration::from_secs(2)).no_retries();
         client.connect().unwrap()
     }
