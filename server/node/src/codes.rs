@@ -153,7 +153,7 @@ codes! {
     /// The store has stopped after an error.
     Stopped: "STOPPED", INTERNAL, 500, Failed, Cluster, "look in the node's log for the cause, then restart it";
     /// The log no longer contains the requested records.
-    LogGone: "LOG_GONE", OUT_OF_RANGE, 500, Failed, Request,
+    LogGone: "LOG_GONE", OUT_OF_RANGE, 410, Failed, Request,
         "watch from a newer LSN, or export the data and watch from the export's LSN";
     /// The requested old versions have been deleted.
     HistoryGone: "HISTORY_GONE", OUT_OF_RANGE, 410, Failed, Request,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use mainstay_proto::frames;
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, UnixTime};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -27,6 +27,8 @@ use super::{CallerCertificate, Connection, H2, PortOptions, Tls};
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for a caller to read why its handshake has failed.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The answer of a gRPC port to HTTP/1. Without one, a client with the wrong port would retry until its timeout.
+const NEEDS_HTTP2: &[u8] = b"HTTP/1.1 400 Bad Request\r\n\r\nthis port is for gRPC; the HTTP port is 7402 by default\n";
 /// Pause after the system refused to accept a connection, for example because too many files are open.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of rejections that are logged in an interval.
@@ -172,7 +174,10 @@ impl PortState {
         let (protocol, unread) = match first {
             _ if first == PREFACE => (Protocol::Http2, first),
             _ if first == frames::PREFACE && self.port.has_frames => (Protocol::Frames, Vec::new()),
-            _ if self.port.alpn == [H2] => return Err(rejected("the caller does not speak HTTP/2")),
+            _ if self.port.alpn == [H2] => {
+                let _ = tokio::time::timeout(ALERT_TIMEOUT, reject(bytes, NEEDS_HTTP2)).await;
+                return Err(rejected("the caller does not speak HTTP/2"));
+            }
             _ => (Protocol::Http1, first),
         };
         match &bytes {
@@ -233,7 +238,7 @@ async fn first_bytes(stream: &mut ByteStream) -> io::Result<Vec<u8>> {
 }
 
 /// Sends a last message and waits until the caller has read it.
-async fn reject(mut socket: Socket, message: &[u8]) -> io::Result<()> {
+async fn reject(mut socket: impl AsyncRead + AsyncWrite + Unpin, message: &[u8]) -> io::Result<()> {
     socket.write_all(message).await?;
     socket.shutdown().await?;
     // Closing a socket with unread bytes would discard the message.

@@ -13,6 +13,7 @@ use futures::future::Either;
 use tonic::Status;
 
 use super::forward::ForwardedMarker;
+use super::http::Route;
 use crate::metrics::RequestKind;
 use crate::service::Service;
 use crate::service::traffic::{Ending, RequestCount};
@@ -23,23 +24,20 @@ const STREAMS: [&str; 2] = ["/mainstay.v1.Kv/Pipeline", "/etcdserverpb.Watch/Wat
 /// Returns the kind of a call, or `None` if it does not count. A call that waits for a lock does not, because giving up is normal for it.
 fn kind(request: &Request) -> Option<RequestKind> {
     let path = request.uri().path();
-    if path.starts_with("/v1/kv/") {
-        return Some(if request.method().is_safe() { RequestKind::Get } else { RequestKind::Write });
+    if let Some(route) = Route::find(request.method(), path) {
+        return Some(route.rules.counts_as);
     }
     Some(match path {
-        "/v1/batch"
-        | "/mainstay.v1.Kv/Write"
+        "/mainstay.v1.Kv/Write"
         | "/etcdserverpb.KV/Put"
         | "/etcdserverpb.KV/DeleteRange"
         | "/etcdserverpb.KV/Txn"
         | "/etcdserverpb.KV/Compact" => RequestKind::Write,
         // The execution of a `Range` knows whether it is a scan.
         "/mainstay.v1.Kv/Get" | "/etcdserverpb.KV/Range" => RequestKind::Get,
-        "/v1/scan" | "/mainstay.v1.Kv/Scan" | "/etcdserverpb.KV/RangeStream" => RequestKind::Scan,
+        "/mainstay.v1.Kv/Scan" | "/etcdserverpb.KV/RangeStream" => RequestKind::Scan,
         "/mainstay.v1.Kv/Watch" | "/etcdserverpb.Watch/Watch" => RequestKind::Watch,
-        "/v1/history"
-        | "/v1/usage"
-        | "/mainstay.v1.Kv/History"
+        "/mainstay.v1.Kv/History"
         | "/mainstay.v1.Kv/Usage"
         | "/mainstay.v1.Kv/Pipeline"
         | "/mainstay.v1.Kv/GrantLease"

@@ -13,7 +13,7 @@ use prost_reflect::{DescriptorPool, MethodDescriptor};
 
 use super::etcd::gateway::json;
 use super::forward::envelope::Envelope;
-use super::http::batch;
+use super::http::{batch, get};
 use crate::net::authority::{self, AuthorityRewriter};
 use crate::net::{Connection, MESSAGE_BYTES_MAX};
 use crate::service::metadata::{EtcdMetadata, PortableMetadata};
@@ -50,6 +50,11 @@ pub fn all() -> Vec<Decoder> {
             || {
                 vec![r#"{"conditions":[{"key":"a","version":7}],"operations":[{"op":"put","key_base64":"YQ==","value":"v","ttl":"5s"}]}"#.into()]
             },
+        ),
+        Decoder::new(
+            "http_keys",
+            |bytes| get::parse(bytes).is_ok(),
+            || vec![r#"{"keys":["a","b"]}"#.into(), r#"{"keys_base64":["YQ=="]}"#.into()],
         ),
         Decoder::new("http2_headers", headers, || vec![authority::sample("a:1"), authority::sample("a:1,b:2")]),
         Decoder::new("pipeline_frames", pipeline_frames, || {

@@ -17,27 +17,16 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::Status;
 
+use super::http::Route;
 use super::http::same_site::CONSOLE_HEADER;
 use super::native::status;
 use crate::access::{AccessGate, Action, Caller, Credential, unauthenticated};
 use crate::net::Connection;
 use crate::service::{Code, Failure, Service};
 
-/// The HTTP paths that an entry of the audit log can contain. What follows the first one is a key.
-const PATHS: [&str; 12] = [
-    "/v1/kv/",
-    "/metrics",
-    "/v1/cluster",
-    "/v1/trend",
-    "/v1/events",
-    "/v1/backups",
-    "/v1/switchover",
-    "/v1/scan",
-    "/v1/history",
-    "/v1/usage",
-    "/v1/traffic",
-    "/v1/batch",
-];
+/// The HTTP paths that an entry of the audit log can contain, besides those of a [`Route`].
+const PATHS: [&str; 7] =
+    ["/metrics", "/v1/cluster", "/v1/trend", "/v1/events", "/v1/backups", "/v1/switchover", "/v1/traffic"];
 
 /// The paths of all gRPC calls.
 static CALLS: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
@@ -62,13 +51,17 @@ pub(super) fn route(path: &str) -> &'static str {
     if let Some(call) = CALLS.get(path) {
         return call.trim_start_matches("/mainstay.v1.");
     }
-    PATHS.into_iter().find(|p| path == *p || p.ends_with('/') && path.starts_with(p)).unwrap_or("other")
+    let of_keys = Route::find(&Method::GET, path).map(Route::name);
+    of_keys.or_else(|| PATHS.into_iter().find(|known| path == *known)).unwrap_or("other")
 }
 
 /// Returns the action of a request, or `None` if everybody may send it.
 ///
 /// Requests that are not listed are reserved for administrators. So a new one is safe until it gets its own line.
 fn action(method: &Method, path: &str) -> Option<Action> {
+    if let Some(route) = Route::find(method, path) {
+        return Some(route.rules.action);
+    }
     let reads = matches!(*method, Method::GET | Method::HEAD);
     Some(match path {
         // For load balancers, supervisors, and clients that look for the primary.
@@ -91,16 +84,7 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         // The handler accepts only nodes, and then checks the request in it like any other.
         super::forward::PATH => Action::Observe,
         // The handlers also check the keys.
-        "/v1/scan" | "/v1/history" | "/v1/usage" | "/v1/traffic" => Action::Read,
-        "/mainstay.v1.Kv/Usage" | "/mainstay.v1.Admin/Traffic" => Action::Read,
-        "/v1/batch" => Action::Write,
-        _ if path.starts_with("/v1/kv/") => {
-            if reads {
-                Action::Read
-            } else {
-                Action::Write
-            }
-        }
+        "/v1/traffic" | "/mainstay.v1.Kv/Usage" | "/mainstay.v1.Admin/Traffic" => Action::Read,
         // The pipeline also checks each of its requests.
         "/mainstay.v1.Kv/Pipeline" => Action::Read,
         "/mainstay.v1.Kv/Write"

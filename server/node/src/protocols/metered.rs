@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use axum::http::{Request, Response};
+use axum::http::{Method, Request, Response};
 use axum::middleware::Next;
 use axum::response::IntoResponse;
 use bytes::Bytes;
@@ -18,10 +18,14 @@ use tonic::Status;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
+use super::http::Route;
 use crate::access::{CallKind, CallPermit, Caller};
 use crate::service::Failure;
 
-fn kind(path: &str) -> Option<CallKind> {
+fn kind(method: &Method, path: &str) -> Option<CallKind> {
+    if let Some(route) = Route::find(method, path) {
+        return Some(route.rules.quota);
+    }
     Some(match path {
         "/mainstay.v1.Kv/FindPrimary" => return None,
         "/mainstay.v1.Kv/Pipeline" => CallKind::Pipeline,
@@ -35,7 +39,7 @@ fn kind(path: &str) -> Option<CallKind> {
 
 /// Returns the kind and the permit of a call, or `None` if the call is not metered.
 fn admit<B>(request: &Request<B>) -> Result<Option<(CallKind, CallPermit)>, Failure> {
-    let call = kind(request.uri().path()).zip(request.extensions().get::<Caller>());
+    let call = kind(request.method(), request.uri().path()).zip(request.extensions().get::<Caller>());
     call.map(|(kind, caller)| Ok((kind, caller.admit(kind)?))).transpose()
 }
 

@@ -90,6 +90,12 @@ impl Failure {
         }
     }
 
+    /// Whether a write was refused because of the state of keys or a lease. A limit can depend on how many keys a range has. Only
+    /// such a refusal also decides the outcome of the write's unanswered attempts.
+    pub(crate) const fn depends_on_data(&self) -> bool {
+        matches!(self.code, Code::ConditionFailed | Code::NotANumber | Code::LeaseGone | Code::Limit)
+    }
+
     /// Creates the failure of a request that was meant for an earlier epoch. It was not executed.
     pub(crate) fn epoch_ended() -> Self {
         Self::new(

@@ -1,6 +1,6 @@
-//! The HTTP port: the console, metrics, health checks, and keys for `curl`.
+//! The HTTP port: the console, metrics, health checks, and the HTTP API.
 //!
-//! It serves people, scripts, monitoring systems and load balancers.
+//! It serves people, programs, monitoring systems and load balancers.
 
 use std::sync::Arc;
 
@@ -23,11 +23,16 @@ pub(super) async fn serve(router: Router, listener: Listener, end: CancellationT
 }
 
 /// Returns everything that the port serves, with the checks of its callers.
-pub(super) fn router(forwarder: &Arc<Forwarder>, gate: AccessGate, trend: Arc<TrendHistory>) -> Router {
+pub(super) fn router(
+    forwarder: &Arc<Forwarder>,
+    gate: AccessGate,
+    trend: Arc<TrendHistory>,
+    end: CancellationToken,
+) -> Router {
     let node = forwarder.node().clone();
     let header = from_fn_with_state(ClusterHeader::new(node.service.clone()), cluster_header::check);
     let counted = from_fn_with_state(node.service.clone(), counted::layer);
-    let guarded = http::router(forwarder).merge(console::router(node.clone(), trend));
+    let guarded = http::router(forwarder, end).merge(console::router(node.clone(), trend));
     // Programs may use any name of the node for monitoring, because it changes nothing, and then shows no keys and no callers.
     console::monitoring(node.clone())
         .merge(guarded.layer(from_fn_with_state(node, same_site::check)))

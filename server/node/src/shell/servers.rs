@@ -94,7 +94,7 @@ impl ServerContext {
         let limits = ClientLimits::new(service.arrivals(), calls, service.answers(), service.streams());
         let forwarder = Arc::new(Forwarder::new(node.clone()));
         let trend = TrendHistory::new(node.clone());
-        let web = http::router(&forwarder, gate.clone(), Arc::clone(&trend));
+        let web = http::router(&forwarder, gate.clone(), Arc::clone(&trend), end.clone());
         // A primary without an etcd port of its own still executes the calls that other nodes forward.
         let etcd = EtcdApi::new(node.clone(), gate.clone(), Arc::clone(&forwarder), config.memory_limit, end.clone());
         let (health, reporting) = health::service(node.clone(), end.clone());

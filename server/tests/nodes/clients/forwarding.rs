@@ -67,7 +67,9 @@ async fn a_forwarded_request_gets_the_same_answer_as_a_direct_one() {
     for (method, path) in [("GET", &*path), ("HEAD", &path), ("PUT", &path), ("GET", "/v1/scan?limit=0")] {
         let [direct, forwarded] = [0, 1].map(|n| {
             let (code, head, body) = exchange(&http(&cluster.nodes[n]), method, path, &["if-match: \"1\""], b"");
-            let changes = |line: &&str| line.starts_with("date:") || line.starts_with("mainstay-lsn:");
+            assert_eq!(head.contains("mainstay-forwarded: true"), n == 1, "{method}: {head}");
+            let changes =
+                |line: &&str| ["date:", "mainstay-lsn:", "mainstay-forwarded:"].iter().any(|h| line.starts_with(h));
             let mut head: Vec<_> = head.lines().filter(|line| !changes(line)).map(str::to_owned).collect();
             head.sort();
             (code, head, blake3::hash(&body))

@@ -134,7 +134,7 @@ fn every_error_is_json_and_names_the_limit() {
     let batch = |op, key: &str, n| json!({"operations": vec![json!({"op": op, "key": key}); n]}).to_string();
     for (line, header, body, status, says) in [
         ("GET /nothing", None, "", 404, "/v1/kv/KEY"),
-        ("GET /v1/kv/", None, "", 404, "/v1/scan"),
+        ("GET /v1/kv/", None, "", 404, "/v1/openapi.json"),
         ("PATCH /v1/kv/a", None, "", 405, "method"),
         ("POST /metrics", None, "", 405, "method"),
         ("POST /v1/switchover", None, "", 403, "mainstay-console"),

@@ -19,7 +19,7 @@ use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::RoleName;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::envelope::{Envelope, cluster};
@@ -36,6 +36,8 @@ pub(crate) const PRIMARY_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE: Duration = Duration::from_millis(50);
 /// How much longer than the primary itself this node waits for the outcome of a write.
 const ANSWER_MARGIN: Duration = Duration::from_secs(2);
+/// Time in which a primary that has handed over usually reports the outcomes of its last writes.
+const SWITCHOVER_MARGIN: Duration = Duration::from_millis(300);
 /// Maximum number of forwarded requests in progress. The primary allows as many on one connection.
 const PERMITS: u32 = 1024;
 /// A request takes one more permit for each this many bytes.
@@ -53,6 +55,8 @@ pub(crate) enum RequestEffect {
     Read,
     /// The request can be sent again only if it was provably not executed.
     Write,
+    /// A write that its caller can safely repeat. So the caller learns early that a frozen primary was replaced.
+    RepeatableWrite,
     /// A write that then waits for as long as its caller wants, such as for a lock.
     WriteAndWait,
 }
@@ -201,6 +205,10 @@ impl Forwarder {
                 RequestEffect::Read => timeout_at(late, replaced()).await.unwrap_or_default(),
                 // After a switchover, the old primary still reports the outcomes of its writes.
                 RequestEffect::Write => sleep_until(late).await,
+                RequestEffect::RepeatableWrite => {
+                    let _ = timeout_at(late, replaced()).await;
+                    sleep(SWITCHOVER_MARGIN).await;
+                }
                 // The pings of the connection notice a primary that has failed.
                 RequestEffect::WriteAndWait => std::future::pending().await,
             }

@@ -6,6 +6,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
+use super::write::UNANSWERED;
 use crate::service::traffic::Ending;
 use crate::service::{Code, Failure, RetryClass};
 
@@ -33,33 +34,9 @@ pub(super) struct ErrorBody {
     ending: Option<Ending>,
 }
 
-impl ErrorBody {
-    /// Returns the response. It has this body in its extensions, so that a layer can complete it.
-    pub(super) fn respond(self, status: StatusCode) -> Response {
-        let text = serde_json::to_string(&self).unwrap_or_default() + "\n";
-        (status, [(CONTENT_TYPE, "application/json")], self.ending.map(Extension), Extension(self), text)
-            .into_response()
-    }
-}
-
-/// A failure and its status, which can be more specific than that of its code.
-pub(super) struct HttpError(pub(super) StatusCode, pub(super) Failure);
-
-impl From<Failure> for HttpError {
+impl From<Failure> for ErrorBody {
     fn from(failure: Failure) -> Self {
-        let status = match failure.class {
-            // An unknown outcome is reported as by a gateway that gets no answer.
-            RetryClass::Indeterminate => StatusCode::GATEWAY_TIMEOUT,
-            _ => StatusCode::from_u16(failure.code.meaning().http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
-        };
-        Self(status, failure)
-    }
-}
-
-impl IntoResponse for HttpError {
-    fn into_response(self) -> Response {
-        let Self(status, failure) = self;
-        let refusal = ErrorBody {
+        Self {
             ending: Some(Ending::Failed(failure.counted_code())),
             error: failure.message,
             code: failure.code.as_str(),
@@ -68,8 +45,47 @@ impl IntoResponse for HttpError {
             condition: failure.current.as_ref().map(|current| current.condition),
             version: failure.current.as_ref().map(|current| current.version.0),
             next: advice(failure.code),
+        }
+    }
+}
+
+impl ErrorBody {
+    /// Returns the JSON as one line of text.
+    pub(super) fn line(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default() + "\n"
+    }
+
+    /// Returns the response. It has this body in its extensions, so that a layer can complete it.
+    pub(super) fn respond(self, status: StatusCode) -> Response {
+        let text = self.line();
+        (status, [(CONTENT_TYPE, "application/json")], self.ending.map(Extension), Extension(self), text)
+            .into_response()
+    }
+}
+
+/// A failure and its status, which can be more specific than that of its code.
+pub(super) struct HttpError {
+    pub(super) status: StatusCode,
+    pub(super) failure: Failure,
+    /// The number of unanswered attempts of this write that are never executed either.
+    pub(super) fenced_attempts: Option<u32>,
+}
+
+impl From<Failure> for HttpError {
+    fn from(failure: Failure) -> Self {
+        let status = match failure.class {
+            // An unknown outcome is reported as by a gateway that gets no answer.
+            RetryClass::Indeterminate => StatusCode::GATEWAY_TIMEOUT,
+            _ => StatusCode::from_u16(failure.code.meaning().http).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
         };
-        refusal.respond(status)
+        Self { status, failure, fenced_attempts: None }
+    }
+}
+
+impl IntoResponse for HttpError {
+    fn into_response(self) -> Response {
+        let confirmation = self.fenced_attempts.map(|attempts| [(UNANSWERED, attempts)]);
+        (confirmation, ErrorBody::from(self.failure).respond(self.status)).into_response()
     }
 }
 
@@ -84,7 +100,8 @@ fn advice(code: Code) -> Option<&'static str> {
     match code {
         Code::TooStale => Some("allow older data, or read without max_lag"),
         Code::ConditionFailed => Some("read the key again, then decide whether to write"),
-        Code::HistoryGone => Some("start the scan again, without lsn"),
+        Code::HistoryGone => Some("start the scan or the transaction again, without lsn"),
+        Code::LogGone => Some("scan the keys again, and watch with the lsn of that scan as ?after="),
         Code::Unauthenticated => Some("send a client certificate, or the header `authorization: Bearer TOKEN`"),
         Code::Indeterminate => {
             Some("it may have been done: repeat it if it has an idempotency-key, or read the key with ?settled=true")
@@ -100,7 +117,7 @@ pub(super) fn refuse(status: StatusCode, code: &'static str, error: impl Into<St
 
 /// Answers a request for a path that does not exist. Its code differs from that of a missing key.
 pub(crate) async fn unknown_path() -> Response {
-    let text = "this path does not exist; keys are at /v1/kv/KEY, /v1/scan and /v1/batch";
+    let text = "this path does not exist; keys are at /v1/kv/KEY, and /v1/openapi.json lists all paths";
     refuse(StatusCode::NOT_FOUND, Code::BadRequest.as_str(), text)
 }
 

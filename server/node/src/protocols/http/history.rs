@@ -3,12 +3,11 @@
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use serde_json::{Map, Value, json};
 
+use super::json::{field, respond};
 use super::query::QueryParameters;
-use super::scan::field;
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
@@ -41,8 +40,7 @@ pub(super) async fn history(
         .await?;
     let mut answer = json!({ "more": found.more, "complete_since_us": found.complete_since.map(|ts| ts.0) });
     answer["changes"] = found.changes.iter().map(change).collect();
-    let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    Ok((headers, node.service.answers().send(format!("{answer}\n").into(), &connection)).into_response())
+    Ok(respond(&node.service, &connection, &answer))
 }
 
 fn change(c: &KeyChange) -> Value {

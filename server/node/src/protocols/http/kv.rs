@@ -14,14 +14,14 @@ use axum::response::{IntoResponse, Response};
 use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
 
-use super::LSN;
 use super::failure::{HttpError, refuse};
 use super::query::{QueryParameters, decode};
-use super::write::{execute, position, receive};
+use super::write::{Lifetime, execute, position, receive_value};
+use super::{LSN, lease};
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
-use crate::service::{Failure, Operation};
+use crate::service::{Failure, Operation, Precondition};
 
 const PATH: &str = "/v1/kv/";
 
@@ -45,7 +45,7 @@ pub(super) async fn read(
     Extension(connection): Extension<Connection>,
     uri: Uri,
 ) -> Result<Response, Failure> {
-    let at = QueryParameters::new(&uri, &["stale", "max_lag", "settled"])?.read_at()?;
+    let at = QueryParameters::new(&uri, &["lsn", "stale", "max_lag", "settled"])?.read_at()?;
     let key = key(&uri)?;
     caller.authorize(Action::Read, [KeyScope::Prefix(&key)])?;
     let (found, lsn, _) = node.service.get_for(caller.request_sender(), &[key], at).await?;
@@ -72,10 +72,11 @@ pub(super) async fn put(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, HttpError> {
-    let ttl = QueryParameters::new(&uri, &["ttl"])?.duration("ttl")?;
-    let value = receive(&node, Some(&connection), body).await?;
+    let query = QueryParameters::new(&uri, &["ttl", "lease"])?;
+    let lifetime = Lifetime::new(query.duration("ttl")?, query.get("lease", lease::parse_id)?).map_err(Failure::bad)?;
+    let value = receive_value(&node, Some(&connection), body).await?;
     let key = key(&uri)?;
-    write(&node, &caller, &headers, &key, Operation::Put(&key, &value, ttl)).await
+    write(&node, &caller, &headers, &key, lifetime.put(&key, &value)).await
 }
 
 pub(super) async fn delete(
@@ -110,8 +111,8 @@ async fn write(
 ) -> Result<Response, HttpError> {
     let condition =
         expectation(headers)?.map(|expect| Condition { keyspace: Keyspace::USER, key: key.to_vec(), expect });
-    let written =
-        execute(node, caller, headers, Vec::from_iter(condition), &[(KeyScope::Prefix(key), operation)]).await?;
+    let conditions = Vec::from_iter(condition.map(Precondition::Key));
+    let written = execute(node, caller, headers, conditions, &[operation]).await?;
     let version = (operation != Operation::Delete(key)).then(|| [(ETAG, tag(written.position.lsn))]);
     Ok(match written.incremented.first() {
         Some(sum) => (position(&written), version, sum.to_string()).into_response(),

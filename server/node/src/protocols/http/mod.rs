@@ -1,38 +1,48 @@
-//! Keys over HTTP, for `curl`, scripts and small services, and what all requests of the HTTP port have in common.
+//! Keys and leases over HTTP, for `curl` and the clients for Go and TypeScript, and what all requests of the HTTP port have in common.
 
 pub(super) mod batch;
+mod conditions;
 pub(crate) mod failure;
 mod forward;
+pub(super) mod get;
 mod history;
+mod json;
 mod kv;
+mod lease;
 pub(crate) mod query;
+mod routes;
 pub(crate) mod same_site;
 mod scan;
 mod usage;
+mod watch;
 mod write;
 
 use std::sync::Arc;
 
-use axum::Router;
 use axum::http::HeaderName;
 use axum::middleware::from_fn_with_state;
-use axum::routing::{get, post};
+use axum::routing::MethodFilter;
+use axum::{Extension, Router};
+use tokio_util::sync::CancellationToken;
 
 use super::forward::Forwarder;
 pub(crate) use forward::PROTOCOL;
-pub(crate) use scan::field;
+pub(crate) use json::field;
+pub(crate) use routes::Route;
 
 /// LSN of the read or of the write.
 const LSN: HeaderName = HeaderName::from_static("mainstay-lsn");
 
-/// Returns the routes that read and write keys.
-pub(crate) fn router(forwarder: &Arc<Forwarder>) -> Router {
-    Router::new()
-        .route("/v1/kv/{*key}", get(kv::read).put(kv::put).delete(kv::delete).post(kv::increment))
-        .route(scan::PATH, get(scan::scan))
-        .route("/v1/history", get(history::history))
-        .route("/v1/usage", get(usage::usage))
-        .route("/v1/batch", post(batch::batch))
+/// Returns the routes for keys and leases. Watches end when `end` is canceled.
+pub(crate) fn router(forwarder: &Arc<Forwarder>, end: CancellationToken) -> Router {
+    let mut router = Router::new();
+    for route in &routes::ROUTES {
+        if let Ok(method) = MethodFilter::try_from(route.method.clone()) {
+            router = router.route(route.path, (route.handler)(method));
+        }
+    }
+    router
+        .route_layer(Extension(watch::NodeEnd(end)))
         .route_layer(axum::middleware::from_fn(super::metered::http))
         .route_layer(from_fn_with_state(Arc::clone(forwarder), forward::to_primary))
         .with_state(forwarder.node().clone())

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use axum::http::Uri;
-use mainstay_engine::Lsn;
+use mainstay_engine::{CommitTs, Lsn};
 use mainstay_status::format::time;
 use percent_encoding::percent_decode_str;
 
@@ -44,7 +44,8 @@ impl QueryParameters {
         self.0.push((name.to_owned(), value));
     }
 
-    fn get<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {
+    /// Returns a parameter that `parse` accepts.
+    pub(super) fn get<T>(&self, name: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, Failure> {
         let text = self.bytes(name).map(String::from_utf8_lossy);
         text.map(|text| parse(&text).map_err(|e| Failure::bad(format!("{name}={text}: {e}")))).transpose()
     }
@@ -59,7 +60,7 @@ impl QueryParameters {
         Ok(self.get(name, parse)?.unwrap_or(false))
     }
 
-    /// Returns what the parameters `stale`, `max_lag`, `settled` and `lsn` require of a read.
+    /// Returns what the parameters `stale`, `max_lag`, `settled`, `lsn` and `transaction` require of a read.
     pub(super) fn read_at(&self) -> Result<ReadOptions, Failure> {
         let max_lag = self.duration("max_lag")?;
         let settled = self.switch("settled")?;
@@ -67,7 +68,11 @@ impl QueryParameters {
         if settled && stale {
             return Err(Failure::bad("a settled read takes neither stale nor max_lag"));
         }
-        Ok(ReadOptions { stale, max_lag, settled, lsn: self.number("lsn")?.map(Lsn), ..ReadOptions::default() })
+        // A transaction reads other keys at the LSN of its first read. In mode `async`, a read waits only for the acknowledged writes
+        // of its own keys, unless it names a time.
+        let time = self.switch("transaction")?.then_some(CommitTs(u64::MAX));
+        let lsn = self.number("lsn")?.map(Lsn);
+        Ok(ReadOptions { stale, max_lag, settled, lsn, time: time.filter(|_| lsn.is_none()), ..ReadOptions::default() })
     }
 
     /// Returns a duration such as `5s`.

@@ -4,23 +4,21 @@
 
 use axum::Extension;
 use axum::extract::State;
-use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
-use axum::http::{HeaderValue, Uri};
+use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use mainstay_engine::Lsn;
-use mainstay_status::format::text::base64;
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
-use super::LSN;
 use super::query::QueryParameters;
+use super::{LSN, conditions, json};
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::{Connection, ReplyBudget};
-use crate::service::{Entry, Failure, ReadOptions, ScanRange, prefix_end};
+use crate::service::{Entry, Failure, ReadOptions, ScanRange, ScannedRange, prefix_end};
 
 pub(super) const PATH: &str = "/v1/scan";
-const PARAMETERS: [&str; 10] =
-    ["prefix", "start", "end", "limit", "reverse", "keys_only", "lsn", "stale", "max_lag", "settled"];
+const PARAMETERS: [&str; 11] =
+    ["prefix", "start", "end", "limit", "reverse", "keys_only", "lsn", "transaction", "stale", "max_lag", "settled"];
 /// Default number of entries in a page.
 const ENTRIES: u64 = 1000;
 const ENTRIES_MAX: u64 = 10_000;
@@ -35,6 +33,19 @@ struct Page {
     has_more: bool,
 }
 
+impl Page {
+    /// Returns the part of the range whose keys are all on this page.
+    fn covered(&self, range: &ScanRange) -> ScannedRange {
+        let keys = self.entries.len() as u64;
+        let whole = ScannedRange { start: range.start.clone(), end: range.end.clone(), lsn: self.lsn, keys };
+        match self.entries.last().filter(|_| self.has_more) {
+            None => whole,
+            Some(last) if range.reverse => ScannedRange { start: last.key.to_vec(), ..whole },
+            Some(last) => ScannedRange { end: [&last.key[..], &[0]].concat(), ..whole },
+        }
+    }
+}
+
 pub(super) async fn scan(
     State(node): State<Node>,
     Extension(caller): Extension<Caller>,
@@ -44,27 +55,27 @@ pub(super) async fn scan(
     let mut query = QueryParameters::new(&uri, &PARAMETERS)?;
     let range = range(&query)?;
     caller.authorize(Action::Read, [KeyScope::Range(&range.start, &range.end)])?;
-    let page = page(&node, &caller, &range, query.read_at()?).await?;
-    let answers = node.service.answers();
+    // Every scan has the acknowledged writes of all keys, so it needs no time for that.
+    let at = ReadOptions { time: None, ..query.read_at()? };
+    let page = page(&node, &caller, &range, at).await?;
     if page.bytes > ReplyBudget::SMALL {
-        answers.until_few().await;
+        node.service.answers().until_few().await;
     }
     let mut answer = json!({ "lsn": page.lsn.0 });
-    answer["entries"] = page.entries.iter().map(|e| entry(e, range.keys_only)).collect();
-    if let Some(last) = page.entries.last().filter(|_| page.has_more) {
+    answer["entries"] = page.entries.iter().map(|entry| json::entry(entry, range.keys_only)).collect();
+    let covered = page.covered(&range);
+    if query.switch("transaction")? {
+        answer["conditions"] = json!([conditions::of_range(&covered)]);
+    }
+    if page.has_more {
         match range.reverse {
-            true => query.set("end", last.key.to_vec()),
-            false => query.set("start", [&last.key[..], &[0]].concat()),
+            true => query.set("end", covered.start),
+            false => query.set("start", covered.end),
         }
         query.set("lsn", page.lsn.0.to_string().into_bytes());
         answer["next_page"] = format!("{PATH}?{query}").into();
     }
-    let headers = [
-        (LSN, page.lsn.0.into()),
-        (CONTENT_TYPE, HeaderValue::from_static("application/json")),
-        (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
-    ];
-    Ok((headers, answers.send(format!("{answer}\n").into(), &connection)).into_response())
+    Ok(([(LSN, page.lsn.0)], json::respond(&node.service, &connection, &answer)).into_response())
 }
 
 /// Returns the keys that have the prefix and lie between the start and the end.
@@ -95,8 +106,10 @@ async fn page(node: &Node, caller: &Caller, range: &ScanRange, at: ReadOptions) 
             }
             page.bytes += entry.key.len() + entry.value.len();
             if page.bytes >= PAGE_BYTES {
+                // Nothing comes before the empty key, and as the end of the next page it would mean the end of the keyspace.
+                let has_more = !(range.reverse && entry.key.is_empty());
                 page.entries.push(entry);
-                return Ok(Page { has_more: true, ..page });
+                return Ok(Page { has_more, ..page });
             }
             // The scan may have to wait for memory. Release this value from its budget, or it could wait for itself.
             entry.value = bytes::Bytes::copy_from_slice(&entry.value);
@@ -104,19 +117,4 @@ async fn page(node: &Node, caller: &Caller, range: &ScanRange, at: ReadOptions) 
         }
     }
     Ok(page)
-}
-
-fn entry(entry: &Entry, keys_only: bool) -> Value {
-    let mut fields = Map::from_iter([field("key", &entry.key), ("version".to_owned(), entry.version.0.into())]);
-    fields.extend((!keys_only).then(|| field("value", &entry.value)));
-    fields.extend((entry.expiry_us != 0).then(|| ("expiry_us".to_owned(), entry.expiry_us.into())));
-    fields.into()
-}
-
-/// Returns a field with text, or with base64 if the bytes are not text. JSON needs six bytes for a control character.
-pub(crate) fn field(name: &str, bytes: &[u8]) -> (String, Value) {
-    match str::from_utf8(bytes) {
-        Ok(text) if bytes.iter().all(|b| *b >= b' ' || b.is_ascii_whitespace()) => (name.to_owned(), text.into()),
-        _ => (format!("{name}_base64"), base64(bytes).into()),
-    }
 }

@@ -3,11 +3,10 @@
 use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::http::header::{CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 
+use super::json::{field, respond};
 use super::query::QueryParameters;
-use super::scan::field;
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
@@ -25,6 +24,5 @@ pub(super) async fn usage(
     let limit = query.number("limit")?.unwrap_or(0);
     let usage = node.service.usage(prefix.to_vec().into(), separator.to_vec().into(), limit, query.read_at()?).await?;
     let answer = mainstay_status::usage::json(&usage, field);
-    let headers = [(CONTENT_TYPE, "application/json"), (X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    Ok((headers, node.service.answers().send(format!("{answer}\n").into(), &connection)).into_response())
+    Ok(respond(&node.service, &connection, &answer))
 }

@@ -1,8 +1,10 @@
 //! What all writes over HTTP have in common: the body, the checks, and the key that makes a repeated request safe.
 
+use std::time::Duration;
+
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use mainstay_engine::batch::Condition;
+use bytes::Bytes;
 use mainstay_engine::limits::VALUE_BYTES_MAX;
 use mainstay_engine::store::WriteId;
 
@@ -10,8 +12,9 @@ use super::LSN;
 use super::failure::HttpError;
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
-use crate::net::Connection;
+use crate::net::{Connection, MESSAGE_BYTES_MAX};
 use crate::protocols::body;
+use crate::service::traffic::OperationKeys;
 use crate::service::{Ack, AcknowledgedWrite, Code, Failure, Operation, Precondition, Write, deadline};
 
 /// Whether the write may have fewer copies than the mode intends.
@@ -19,12 +22,51 @@ const DEGRADED: HeaderName = HeaderName::from_static("mainstay-degraded");
 const EPOCH: HeaderName = HeaderName::from_static("mainstay-epoch");
 /// In a request: what the write waits for. In a response: what it has reached.
 const ACK: HeaderName = HeaderName::from_static("mainstay-ack");
-const IDEMPOTENCY_KEY: &str = "idempotency-key";
+/// In a request: the number of earlier attempts whose outcome is unknown. In a refusal: none of them is ever executed.
+pub(super) const UNANSWERED: HeaderName = HeaderName::from_static("mainstay-unanswered");
+pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
-pub(super) async fn receive(node: &Node, from: Option<&Connection>, body: Body) -> Result<bytes::Bytes, HttpError> {
-    body::receive(node.service.arrivals(), from, body, VALUE_BYTES_MAX).await.map_err(|failure| match failure.code {
-        Code::Limit => HttpError(StatusCode::PAYLOAD_TOO_LARGE, failure),
+/// How long the key of a put exists.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Lifetime {
+    Forever,
+    Ttl(Duration),
+    Lease(u64),
+}
+
+impl Lifetime {
+    pub(super) fn new(ttl: Option<Duration>, lease: Option<u64>) -> Result<Self, &'static str> {
+        match (ttl, lease) {
+            (None, None) => Ok(Self::Forever),
+            (Some(ttl), None) => Ok(Self::Ttl(ttl)),
+            (None, Some(lease)) => Ok(Self::Lease(lease)),
+            (Some(_), Some(_)) => Err("a put has both a time to live and a lease; choose one"),
+        }
+    }
+
+    pub(super) const fn put<'a>(self, key: &'a [u8], value: &'a [u8]) -> Operation<'a> {
+        match self {
+            Self::Forever => Operation::Put(key, value, None),
+            Self::Ttl(ttl) => Operation::Put(key, value, Some(ttl)),
+            Self::Lease(lease) => Operation::PutLeased(key, value, lease),
+        }
+    }
+}
+
+/// Receives a body that is a value.
+pub(super) async fn receive_value(node: &Node, from: Option<&Connection>, body: Body) -> Result<Bytes, HttpError> {
+    receive(node, from, body, VALUE_BYTES_MAX).await
+}
+
+/// Receives a body with room for the largest value in base64.
+pub(super) async fn receive_json(node: &Node, from: Option<&Connection>, body: Body) -> Result<Bytes, HttpError> {
+    receive(node, from, body, MESSAGE_BYTES_MAX).await
+}
+
+async fn receive(node: &Node, from: Option<&Connection>, body: Body, bytes_max: usize) -> Result<Bytes, HttpError> {
+    body::receive(node.service.arrivals(), from, body, bytes_max).await.map_err(|failure| match failure.code {
+        Code::Limit => HttpError { status: StatusCode::PAYLOAD_TOO_LARGE, ..failure.into() },
         _ => failure.into(),
     })
 }
@@ -34,32 +76,69 @@ pub(super) async fn execute(
     node: &Node,
     caller: &Caller,
     headers: &HeaderMap,
-    conditions: Vec<Condition>,
-    operations: &[(KeyScope<'_>, Operation<'_>)],
+    conditions: Vec<Precondition>,
+    operations: &[Operation<'_>],
 ) -> Result<AcknowledgedWrite, HttpError> {
-    let keys = operations.iter().map(|(keys, _)| *keys);
-    caller.authorize(Action::Write, keys.chain(conditions.iter().map(|c| KeyScope::Prefix(&c.key))))?;
+    caller.authorize(Action::Write, scopes(&conditions, operations))?;
     let (ack, replicated) = level(headers)?;
-    let conditions = conditions.into_iter().map(Precondition::Key).collect();
+    let unanswered = unanswered(headers)?;
     let mut write = Write::new(conditions, ack, deadline(None), id(caller, headers)?);
+    write.set_unanswered(unanswered);
     if replicated {
         write.wait_for_replicas();
     }
     let (now, origin) = (node.service.now(), caller.request_sender());
-    for (_, operation) in operations {
+    for operation in operations {
         write.add(*operation, now)?;
         node.service.traffic().write(&origin, *operation);
     }
     write.set_caller(|| caller.describe());
-    let keys = operations.iter().map(|(_, operation)| operation.target().0).collect();
-    node.service.write_for(origin, keys, write).await.map_err(|failure| {
-        // This caller knows nothing of sessions.
-        if failure.is_idempotency_conflict {
-            let text = "this idempotency-key belongs to a different request; use a new one for each request";
-            return HttpError(StatusCode::UNPROCESSABLE_ENTITY, Failure::bad(text));
+    let keys = operations.iter().map(|operation| operation.target().0).collect();
+    node.service.write_for(origin, keys, write).await.map_err(|failure| refusal(failure, unanswered))
+}
+
+/// Returns the keys and the leases that a write needs.
+fn scopes<'a>(conditions: &'a [Precondition], operations: &'a [Operation<'a>]) -> impl Iterator<Item = KeyScope<'a>> {
+    let read = conditions.iter().map(|condition| match condition {
+        Precondition::Key(condition) => KeyScope::Prefix(&condition.key),
+        Precondition::Range(range) => KeyScope::Range(&range.start, &range.end),
+    });
+    let written = operations.iter().map(|operation| match operation.target().0 {
+        OperationKeys::Key(key) => KeyScope::Prefix(key),
+        OperationKeys::Range(start, end) => KeyScope::Range(start, end),
+    });
+    // The check of a lease may read all its keys, so a series of puts with one lease shares it.
+    let mut last = 0;
+    let leases = operations.iter().filter_map(move |operation| match *operation {
+        Operation::PutLeased(_, _, lease) if std::mem::replace(&mut last, lease) != lease => {
+            Some(KeyScope::Lease(lease))
         }
-        failure.into()
-    })
+        _ => None,
+    });
+    written.chain(read).chain(leases)
+}
+
+/// Converts the failure of a write that the service has received.
+fn refusal(failure: Failure, unanswered: u32) -> HttpError {
+    // This caller knows nothing of sessions.
+    if failure.is_idempotency_conflict {
+        let text = "this idempotency-key belongs to a different request, or a later attempt with it was refused; use a new one for \
+                    each request";
+        return HttpError { status: StatusCode::UNPROCESSABLE_ENTITY, ..Failure::bad(text).into() };
+    }
+    let fenced_attempts = (unanswered > 0 && failure.depends_on_data()).then_some(unanswered);
+    HttpError { fenced_attempts, ..failure.into() }
+}
+
+fn unanswered(headers: &HeaderMap) -> Result<u32, Failure> {
+    let Some(text) = headers.get(UNANSWERED) else { return Ok(0) };
+    if !headers.contains_key(IDEMPOTENCY_KEY) {
+        return Err(Failure::bad(
+            "the header mainstay-unanswered needs an idempotency-key, which identifies the attempts",
+        ));
+    }
+    let number = text.to_str().ok().and_then(|text| text.parse().ok());
+    number.ok_or_else(|| Failure::bad("the header mainstay-unanswered must be a number of attempts"))
 }
 
 /// Returns the headers that say where a write is in the log, and how safe it is.

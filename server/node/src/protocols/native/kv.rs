@@ -25,7 +25,7 @@ use crate::net::{Connection, grpc_timeout};
 use crate::protocols::guard;
 use crate::protocols::streaming;
 use crate::service::traffic::{KeySummary, RequestSender};
-use crate::service::watch::SeenRecord;
+use crate::service::watch::{KeyRange, SeenRecord};
 use crate::service::{
     Ack, AcknowledgedWrite, ChangeOperation, Entry, Failure, HistoryQuery, Lease, Operation, Precondition, ReadOptions,
     RecordChange, ScanRange, ScannedRange, Service, Write, deadline,
@@ -360,7 +360,7 @@ impl Kv for KvApi {
         check()?;
         let watch = async {
             self.service.check_seen(&r.history).await?;
-            self.service.watch(Lsn(r.from_lsn), Lsn(r.to_lsn), &r.prefix)
+            self.service.watch(Lsn(r.from_lsn), Lsn(r.to_lsn), KeyRange::prefix(&r.prefix))
         };
         let changes = self.service.counted(Call::Watch, watch).await.map_err(status)?;
         let events = changes.map(move |c| {

@@ -4,6 +4,7 @@
 //! error. Every protocol uses a [`Watcher`], and one reader of the log (`feed`) serves them all.
 
 mod change;
+mod contact;
 mod effects;
 mod feed;
 mod index;
@@ -30,7 +31,7 @@ pub use change::{ChangeOperation, KeyRange, RecordChange, StoredValue};
 pub use effects::{EffectFilter, KeyEffect};
 pub(super) use feed::WatchFeed;
 pub(crate) use feed::read_log;
-pub use seen::SeenRecord;
+pub use seen::{SeenRecord, WatchPosition};
 pub use watcher::{ChangePage, Watcher};
 
 /// The ID of the watch in a stream that has only one.
@@ -51,7 +52,7 @@ impl Service {
         &self,
         from: Lsn,
         to: Lsn,
-        prefix: &[u8],
+        range: KeyRange,
     ) -> Result<impl Stream<Item = Result<RecordChange, Failure>> + use<>, Failure> {
         let store = self.driver.require_store()?;
         let from = if from == Lsn::ZERO { store.applied().get().next() } else { from };
@@ -62,7 +63,7 @@ impl Service {
         }
         check_not_undone(store, from)?;
         let watcher = self.watcher()?;
-        watcher.add(ONLY, KeyRange::prefix(prefix), from)?;
+        watcher.add(ONLY, range, from)?;
         let (tx, rx) = mpsc::channel(1);
         let service = self.clone();
         let epoch = self.driver.require_primary().ok().map(|(_, epoch, _)| epoch);
@@ -88,6 +89,21 @@ impl Service {
             })
         });
         Ok(stream::iter([Ok(progress(store, from.prev()))]).chain(changes.try_flatten()))
+    }
+
+    /// [`Self::watch`] without an end, after a position that this node checks first. Without one, it starts with the next change.
+    ///
+    /// # Errors
+    /// Those of [`Self::check_position`] and [`Self::watch`].
+    pub async fn watch_after(
+        &self,
+        after: Option<WatchPosition>,
+        range: KeyRange,
+    ) -> Result<impl Stream<Item = Result<RecordChange, Failure>> + use<>, Failure> {
+        if let Some(after) = &after {
+            self.check_position(after).await?;
+        }
+        self.watch(after.map_or(Lsn::ZERO, |after| after.lsn.next()), Lsn::ZERO, range)
     }
 
     async fn follow(

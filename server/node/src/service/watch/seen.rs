@@ -5,13 +5,24 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mainstay_engine::{Chain, Lsn, Position};
+use mainstay_engine::{Chain, Lsn, Position, TimelineId};
 use mainstay_tasks::block_in_place;
 
-use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
+use crate::service::{Code, Failure, ReadOptions, RetryClass, RoleChecks, Service};
 
 /// Maximum time to wait for a replica that is behind a watch.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How far a client has followed the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchPosition {
+    /// The timeline of the node that has sent the last change, if the client knows it.
+    pub timeline: Option<TimelineId>,
+    /// The client has all changes up to this LSN.
+    pub lsn: Lsn,
+    /// An encoded [`SeenRecord`], or nothing.
+    pub seen: Vec<u8>,
+}
 
 /// A committed record at or after the last change that a watch has sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,13 +62,7 @@ impl Service {
         let malformed = || Failure::bad("the history of a watch is malformed; pass it as it was received");
         let SeenRecord { lsn, chain } = SeenRecord::decode(seen).ok_or_else(malformed)?;
         let store = self.driver.require_store()?;
-        // A primary has all committed records. A replica may lack some, or have others that will be truncated.
-        if self.driver.require_primary().is_err()
-            && tokio::time::timeout(CATCH_UP_TIMEOUT, self.until_applied(lsn)).await.is_err()
-        {
-            let text = format!("this node has not reached LSN {lsn}, which the watch has seen; try again");
-            return Err(Failure::not_ready(text));
-        }
+        self.catch_up_with(lsn).await?;
         if block_in_place(|| store.log().position_at(lsn))?.is_some_and(|found| found.chain == chain) {
             return Ok(());
         }
@@ -66,5 +71,42 @@ impl Service {
              failover, or the disks were rolled back; read the data again"
         );
         Err(Failure::new(Code::LogGone, RetryClass::NeverRetry, text))
+    }
+
+    /// Checks that a watch from this position on misses no change, as far as the position allows that.
+    ///
+    /// # Errors
+    /// Those of [`Self::check_seen`]. `LogGone` also if the log has never reached the position.
+    pub async fn check_position(&self, position: &WatchPosition) -> Result<(), Failure> {
+        let WatchPosition { timeline, lsn, seen } = position;
+        let store = self.driver.require_store()?;
+        let gone = |text: &str| Err(Failure::new(Code::LogGone, RetryClass::NeverRetry, text));
+        // Only a hash can show that another timeline has the same past.
+        if seen.is_empty() && timeline.is_some_and(|timeline| timeline != store.identity().timeline) {
+            return gone("the watch has followed another timeline; read the data again");
+        }
+        self.check_seen(seen).await?;
+        self.catch_up_with(*lsn).await?;
+        if *lsn > store.appended().get() {
+            return gone(&format!(
+                "the log has not reached LSN {lsn}, so that LSN belongs to other data; read the data again"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Waits until this node has applied an LSN, or has proved that it has all committed records.
+    async fn catch_up_with(&self, lsn: Lsn) -> Result<(), Failure> {
+        if lsn <= self.applied() {
+            return Ok(());
+        }
+        // A primary that was frozen may not know yet that another one has committed this LSN. A fresh read finds that out.
+        if self.driver.require_primary().is_ok() {
+            return self.system_view(ReadOptions::default()).await.map(drop);
+        }
+        // A replica may lack the record, or have another one that will be truncated.
+        let behind =
+            |_| Failure::not_ready(format!("this node has not reached LSN {lsn}, which the watch has seen; try again"));
+        tokio::time::timeout(CATCH_UP_TIMEOUT, self.until_applied(lsn)).await.map_err(behind)
     }
 }

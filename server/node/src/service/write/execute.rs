@@ -51,7 +51,7 @@ impl Service {
         })?;
         let mut depends_on = Some((epoch, done.depends_on));
         // The data may allow the write later, when a delayed attempt arrives. The lock of the session keeps that out until now.
-        if write.unanswered > 0 && write.id.session != 0 && done.result.as_ref().is_err_and(depends_on_data) {
+        if write.unanswered > 0 && write.id.session != 0 && done.result.as_ref().is_err_and(Failure::depends_on_data) {
             let fence = store.append_as(session::fence(write.id, write.unanswered), epoch, &Batch::new(), &[]);
             depends_on = Some((epoch, fence.map_err(|e| self.append_failed(e))?.lsn));
         }
@@ -68,11 +68,6 @@ fn rewritten_keys_absent_at(store: &Store, write: &Write) -> Option<Lsn> {
     // Errors can be ignored here, because the transaction runs into them again.
     let is_absent = |key| matches!(view.get_with(Keyspace::USER, key, |_, _| ()), Ok(None));
     write.rewrites.iter().all(|rewrite| is_absent(write.rewritten(&rewrite.key))).then(|| view.lsn())
-}
-
-/// Whether a write was refused because of the state of keys or a lease. A limit can depend on how many keys a range has.
-const fn depends_on_data(failure: &Failure) -> bool {
-    matches!(failure.code, Code::ConditionFailed | Code::NotANumber | Code::LeaseGone | Code::Limit)
 }
 
 /// Refuses a write with the first of its conditions that is not met.

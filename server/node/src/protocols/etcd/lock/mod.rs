@@ -22,6 +22,7 @@ use super::guard::caller;
 use super::keys::revision;
 use super::txn::unconditional;
 use crate::access::Caller;
+use crate::service::watch::KeyRange;
 
 type Answer<T> = Result<Response<T>, Status>;
 
@@ -85,7 +86,10 @@ impl Election for EtcdApi {
         // Every node serves this from its own data, like a watch.
         let first = RangeRequest { serializable: true, ..queue::first(&request.get_ref().name) };
         let current = read_leader(self.clone(), caller.clone(), first.clone()).await?;
-        let changes = self.service().watch(queue::after(current.header), Lsn::ZERO, &first.key).map_err(status)?;
+        let changes = self
+            .service()
+            .watch(queue::after(current.header), Lsn::ZERO, KeyRange::prefix(&first.key))
+            .map_err(status)?;
         let changes = changes.map_err(status).try_filter(|change| future::ready(!change.operations.is_empty()));
         let etcd = self.clone();
         let later = changes.and_then(move |change| {

@@ -20,6 +20,7 @@ use crate::access::{Action, Caller, KeyScope};
 use crate::protocols::etcd::EtcdApi;
 use crate::protocols::etcd::error::{Error, status};
 use crate::protocols::etcd::txn::unconditional;
+use crate::service::watch::KeyRange;
 use crate::service::{Failure, prefix_end};
 
 /// Time to live of the lease that a client without one gets, as in etcd. Nothing keeps it alive.
@@ -119,7 +120,7 @@ impl EtcdApi {
 
     /// Waits until a key with one of two prefixes has changed at `from` or later.
     async fn until_changed(&self, one: &[u8], other: &[u8], from: Lsn) -> Result<(), Error> {
-        let watch = |prefix| self.service().watch(from, Lsn::ZERO, prefix);
+        let watch = |prefix| self.service().watch(from, Lsn::ZERO, KeyRange::prefix(prefix));
         let changes = stream::select(watch(one)?, watch(other)?);
         let mut changes = pin!(changes.try_filter(|change| std::future::ready(!change.operations.is_empty())));
         let end = self.end.clone();

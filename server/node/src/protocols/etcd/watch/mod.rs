@@ -20,17 +20,14 @@ use super::error::Error;
 use super::guard::{caller, needs_primary};
 use crate::net::{ReplyBudget, ReplyMemoryGuard};
 use crate::protocols::streaming;
-use crate::service::Service;
 use crate::service::watch::ChangePage;
 use stream::WatchStream;
 
 /// Maximum number of small responses that wait for a client.
 const WAITING_MAX: usize = 32;
-/// Age of its data from which a node counts as having no primary.
-const AGE_MAX: Duration = Duration::from_secs(2);
-/// Number of seconds in that state after which the streams that require a primary end. An apiserver then reads all objects
-/// again, so an ordinary failover must take less.
-const STALE_SECONDS_MAX: u32 = 4;
+/// How long a node with old data waits for news before it ends the streams that require a primary. An apiserver then reads all
+/// objects again, so an ordinary failover must take less.
+const CUT_OFF_PATIENCE: Duration = Duration::from_millis(3500);
 
 #[tonic::async_trait]
 impl Watch for EtcdApi {
@@ -46,24 +43,13 @@ impl Watch for EtcdApi {
         tokio::spawn(async move {
             let error = tokio::select! {
                 Err(error) = stream.serve(request.into_inner()) => error,
-                () = until_without_primary(&service), if needs_primary => Error::NoLeader.into(),
+                _ = service.until_cut_off(CUT_OFF_PATIENCE), if needs_primary => Error::NoLeader.into(),
                 () = end.cancelled() => Status::unavailable("etcdserver: server stopped"),
                 () = queue.closed() => return,
             };
             let _ = queue.send(Err(error)).await;
         });
         Ok(streaming::respond(ReceiverStream::new(responses).map_ok(|(response, _counted)| response)))
-    }
-}
-
-/// Waits until this node has lost its primary or its majority. The role does not show that: a replica names its last primary
-/// until there is another one.
-async fn until_without_primary(service: &Service) {
-    let mut stale_seconds = 0;
-    while stale_seconds < STALE_SECONDS_MAX {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        let is_current = service.data_age().is_some_and(|age| age < AGE_MAX);
-        stale_seconds = if is_current { 0 } else { stale_seconds + 1 };
     }
 }
 
