@@ -1,0 +1,3 @@
+module mainstay
+
+go 1.26
