@@ -30,7 +30,7 @@ fn files(dir: &Path, ending: &str, out: &mut Vec<PathBuf>) {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() {
-            if !name.starts_with('.') && name != "target" && name != "generated" {
+            if !name.starts_with('.') && !["target", "generated", "node_modules"].contains(&name.as_str()) {
                 files(&path, ending, out);
             }
         } else if name.ends_with(ending) {

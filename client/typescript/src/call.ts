@@ -1,0 +1,154 @@
+/**
+ * The attempts of one request. They stay open until one decides the outcome, so a slow request is never interrupted.
+ * Each node has at most one open attempt.
+ */
+
+import { setTimeout as setTimeoutPromise } from "node:timers/promises";
+import type { Answer, Cluster, Failure, Request } from "./cluster.ts";
+import { Indeterminate, NotExecuted } from "./errors.ts";
+
+/** The time without a response after which the next node gets an attempt. A frozen node gives no error. */
+const SILENCE_MS = 500;
+/** That time grows by a millisecond for this many bytes of the request. */
+const UPLOAD_BYTES_PER_MS = 4000;
+export const PAUSE_MS_MAX = 200;
+/** The time between two steps of the search for the primary. */
+const SEARCH_MS = 3000;
+
+/** Returns the answer of the attempt that has succeeded. */
+export async function send(cluster: Cluster, request: Request): Promise<Answer> {
+  // Otherwise, the attempts of the first write could go to different clusters.
+  if (!cluster.timeline) await new Call(cluster, { method: "GET", path: "/livez", signal: request.signal }).run();
+  return new Call(cluster, request).run();
+}
+
+/** Returns the error of a call that was aborted, or has no time left. */
+export function interrupted(cluster: Cluster, signal: AbortSignal | undefined, details = ""): NotExecuted {
+  if (cluster.life.signal.aborted) return new NotExecuted("CLOSED", "the client is closed");
+  if (signal?.aborted) return new NotExecuted("CANCELED", `the call was aborted${details}`, { cause: signal.reason });
+  return new NotExecuted("TIMEOUT", `the call has timed out${details}`);
+}
+
+class Call {
+  readonly #cluster: Cluster;
+  readonly #request: Request;
+  readonly #result = Promise.withResolvers<Answer>();
+  readonly #first: number;
+  /** The open attempts, by their nodes. */
+  readonly #open = new Map<number, AbortController>();
+  readonly #wrongNodes = new Set<number>();
+  /** The numbers of the attempts that may be executed. */
+  #doubts: number[] = [];
+  #attempts = 0;
+  #next: number;
+  #patienceMs: number;
+  #timer: NodeJS.Timeout | undefined;
+  #isOver = false;
+  #details = "";
+
+  constructor(cluster: Cluster, request: Request) {
+    this.#cluster = cluster;
+    this.#request = request;
+    this.#first = this.#next = cluster.current;
+    this.#patienceMs = SILENCE_MS + (request.body?.length ?? 0) / UPLOAD_BYTES_PER_MS;
+  }
+
+  async run(): Promise<Answer> {
+    const { signal } = this.#request;
+    const stop = () => this.#stop();
+    const deadline = setTimeout(stop, this.#cluster.settings.timeoutMs);
+    using _closing = onAbort(this.#cluster.life.signal, stop);
+    using _aborting = onAbort(signal, stop);
+    try {
+      this.#start();
+      return await this.#result.promise;
+    } finally {
+      clearTimeout(deadline);
+    }
+  }
+
+  /** Begins an attempt at the next node that has no open one. */
+  #start(): void {
+    const count = this.#cluster.settings.nodes.length;
+    if (this.#isOver || this.#open.size === count) return;
+    while (this.#open.has(this.#next)) this.#next = (this.#next + 1) % count;
+    const node = this.#next;
+    const number = this.#attempts++;
+    const abort = new AbortController();
+    // The number of an attempt never decreases, so the refusal of a later attempt excludes all earlier ones.
+    const unanswered = this.#doubts.length > 0 ? number : 0;
+    if (this.#request.isWrite) this.#doubts.push(number);
+    this.#open.set(node, abort);
+    this.#next = (node + 1) % count;
+    const wait = () => this.#startIn(this.#patienceMs);
+    wait();
+    void this.#cluster.attempt(node, { ...this.#request, signal: abort.signal }, unanswered, wait).then((outcome) => {
+      this.#open.delete(node);
+      if ("error" in outcome) this.#fail(node, number, outcome);
+      else this.#succeed(outcome);
+    });
+  }
+
+  #startIn(milliseconds: number): void {
+    clearTimeout(this.#timer);
+    if (!this.#isOver) this.#timer = setTimeout(() => this.#start(), milliseconds);
+  }
+
+  #succeed(answer: Answer): void {
+    const cluster = this.#cluster;
+    // Now and then, leave a node that forwards, to end up at the primary.
+    const isLeaving = "mainstay-forwarded" in answer.response.headers && performance.now() - cluster.searchedAt > SEARCH_MS;
+    if (isLeaving) cluster.searchedAt = performance.now();
+    if (cluster.current === this.#first) cluster.current = (answer.node + Number(isLeaving)) % cluster.settings.nodes.length;
+    this.#result.resolve(answer);
+    this.#endAttempts();
+  }
+
+  #fail(node: number, number: number, failure: Failure): void {
+    const wasExcluded = this.#request.isWrite && !this.#doubts.includes(number);
+    const isResolved = (other: number) => (other === number ? !failure.mayBeExecuted : other < number && failure.excludesEarlier);
+    this.#doubts = this.#doubts.filter((other) => !isResolved(other));
+    if (this.#isOver) return this.#stop();
+    this.#details = `; the last attempt: ${failure.error.message}`;
+    if (failure.isWrongNode) this.#wrongNodes.add(node);
+    if (failure.canRetry && this.#wrongNodes.size < this.#cluster.settings.nodes.length) {
+      this.#startIn(Math.random() * Math.min(10 * this.#attempts, PAUSE_MS_MAX));
+    } else if (!failure.canRetry && (wasExcluded || this.#doubts.some((other) => other > number))) {
+      // A later attempt decides. It needs more time, or each answer of a slow cluster would be outdated by a new attempt.
+      this.#patienceMs *= 2;
+      this.#startIn(this.#patienceMs);
+    } else {
+      this.#reject(failure.error);
+    }
+  }
+
+  /** Ends the call as soon as its attempts have ended. Only their ends show whether they were sent. */
+  #stop(): void {
+    this.#endAttempts();
+    if (this.#open.size === 0) this.#reject(interrupted(this.#cluster, this.#request.signal, this.#details));
+  }
+
+  #reject(error: NotExecuted): void {
+    const { code, message, cause } = error;
+    this.#result.reject(this.#doubts.length > 0 ? new Indeterminate(code, `the write may have been executed: ${message}`, { cause }) : error);
+    this.#endAttempts();
+  }
+
+  #endAttempts(): void {
+    this.#isOver = true;
+    clearTimeout(this.#timer);
+    this.#open.forEach((abort) => abort.abort());
+  }
+}
+
+/** Calls a function when a signal is aborted, or at once if it was, until the result is disposed. */
+export function onAbort(signal: AbortSignal | undefined, listener: () => void): Disposable {
+  if (signal?.aborted) listener();
+  signal?.addEventListener("abort", listener);
+  return { [Symbol.dispose]: () => signal?.removeEventListener("abort", listener) };
+}
+
+/** Waits for some time, or until the signal is aborted. */
+export async function sleep(milliseconds: number, signal: AbortSignal | undefined, ref = true): Promise<void> {
+  await setTimeoutPromise(Math.max(milliseconds, 0), undefined, { signal, ref }).catch(() => {});
+}
