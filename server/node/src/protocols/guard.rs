@@ -17,8 +17,8 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 use tonic::Status;
 
-use super::http::Route;
 use super::http::same_site::CONSOLE_HEADER;
+use super::http::{Route, openapi};
 use super::native::status;
 use crate::access::{AccessGate, Action, Caller, Credential, unauthenticated};
 use crate::net::Connection;
@@ -73,6 +73,8 @@ fn action(method: &Method, path: &str) -> Option<Action> {
         "/mainstay.v1.Links/ListLinks" => Action::Observe,
         // The page itself contains no data. It asks for a token if the requests below need one.
         "/" | "/console.css" | "/console.js" if reads => return None,
+        // The document is the same for every node of a release.
+        openapi::PATH if reads => return None,
         // These are pages of the manual, and a link cannot send a token.
         _ if reads && path.starts_with("/runbooks/") => return None,
         "/v1/cluster" | "/v1/trend" | "/v1/events" | "/v1/backups" if reads => Action::Observe,

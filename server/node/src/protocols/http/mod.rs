@@ -9,6 +9,7 @@ mod history;
 mod json;
 mod kv;
 mod lease;
+pub(super) mod openapi;
 pub(crate) mod query;
 mod routes;
 pub(crate) mod same_site;
@@ -33,7 +34,7 @@ pub(crate) use routes::Route;
 /// LSN of the read or of the write.
 const LSN: HeaderName = HeaderName::from_static("mainstay-lsn");
 
-/// Returns the routes for keys and leases. Watches end when `end` is canceled.
+/// Returns the routes for keys and leases, and that of the OpenAPI document. Watches end when `end` is canceled.
 pub(crate) fn router(forwarder: &Arc<Forwarder>, end: CancellationToken) -> Router {
     let mut router = Router::new();
     for route in &routes::ROUTES {
@@ -45,5 +46,6 @@ pub(crate) fn router(forwarder: &Arc<Forwarder>, end: CancellationToken) -> Rout
         .route_layer(Extension(watch::NodeEnd(end)))
         .route_layer(axum::middleware::from_fn(super::metered::http))
         .route_layer(from_fn_with_state(Arc::clone(forwarder), forward::to_primary))
+        .route(openapi::PATH, axum::routing::get(openapi::document))
         .with_state(forwarder.node().clone())
 }
