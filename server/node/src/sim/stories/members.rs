@@ -3,6 +3,7 @@
 use tokio::time::sleep;
 
 use crate::service::Ack::Committed;
+use crate::service::watch::{SeenRecord, WatchPosition};
 use crate::service::{Code, ReadOptions};
 use crate::sim::commands::{LATEST, RestoreArgs};
 use crate::sim::world::EAST;
@@ -28,6 +29,32 @@ fn an_isolated_primary_rejects_reads_that_could_be_stale() {
         assert!(read(true).await.unwrap().unwrap().0.is_empty());
         w.set_cut_off(&[old], false);
         w.check(&EAST, 0).await;
+    });
+}
+
+#[test]
+fn a_replaced_primary_does_not_call_the_position_of_a_watch_gone() {
+    play(async |w| {
+        let nodes = w.create(&EAST, &[]).await;
+        let (old, others) = (nodes[0], &nodes[1..]);
+        w.process(old).pause();
+        w.set_cut_off(&[old], true);
+        let write = w.put(others, Committed).await;
+        let at = w.ledger.lock().writes[write].at;
+        let check = |seen: &[u8]| {
+            let position = WatchPosition { timeline: None, lsn: at.lsn, seen: seen.to_vec() };
+            w.ask(old, async move |live| live.node.service.check_position(&position).await.map_err(|e| e.code))
+        };
+        let seen = SeenRecord::from(at).encode();
+        let waiting = [check(&seen), check(&[])];
+        w.process(old).resume();
+        for refusal in waiting {
+            let refusal = refusal.await.unwrap();
+            assert!(matches!(refusal, Err(Code::NotReady | Code::NotPrimary)), "{refusal:?}");
+        }
+        w.set_cut_off(&[old], false);
+        w.check(&EAST, 0).await;
+        assert_eq!(check(&seen).await, Some(Ok(())));
     });
 }
 
