@@ -3,6 +3,7 @@
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses its own part")]
 #![allow(clippy::disallowed_methods, reason = "an outside observer, not the simulated core")]
 
+pub mod api;
 pub mod load;
 pub mod proxy;
 pub mod stores;

@@ -8,6 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
 
 use crate::etcd;
+use crate::support::api::Api;
 use crate::support::web::{get, request};
 use crate::support::{Cluster, OPEN, Scratch, TestNode, until};
 
@@ -35,8 +36,13 @@ async fn pair(scratch: &Scratch, args: &[&str]) -> Cluster {
 
 /// Returns the number of writes that a node has counted, by their result.
 fn counted(node: &TestNode) -> BTreeMap<String, usize> {
+    counted_as(node, "write")
+}
+
+fn counted_as(node: &TestNode, operation: &str) -> BTreeMap<String, usize> {
+    let start = format!("mainstay_requests_total{{operation=\"{operation}\",result=\"");
     let parse = |line: &str| {
-        let rest = line.strip_prefix("mainstay_requests_total{operation=\"write\",result=\"")?;
+        let rest = line.strip_prefix(&start)?;
         let (result, count) = rest.split_once("\"} ")?;
         Some((result.to_owned(), count.parse().unwrap()))
     };
@@ -111,6 +117,30 @@ async fn the_primary_counts_what_it_answers_and_a_replica_what_it_refuses() {
     for (earlier, protocol) in PROTOCOLS.into_iter().enumerate() {
         assert!(!put(replica, protocol).await);
         assert_eq!(counted(replica), only("NOT_READY", earlier + 1), "{protocol:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn gets_watches_and_leases_over_http_count_once() {
+    let scratch = Scratch::new();
+    let cluster = pair(&scratch, &[]).await;
+    let api = Api::new(&cluster.nodes[1]);
+    api.call("POST /v1/get", r#"{"keys": ["a", "b"]}"#).await.lsn();
+    let lease = api.call("POST /v1/leases?ttl=10m", "").await.json();
+    for method in ["POST", "DELETE", "POST"] {
+        api.call(&format!("{method} /v1/leases/{}", lease["id"].as_str().unwrap()), "").await;
+    }
+    let _open = api.resume("key=a", "").await.unwrap();
+    api.resume("key=a", "malformed").await.unwrap_err();
+    for (operation, result, counts) in [
+        ("get", "ok", [1, 0]),
+        ("other", "ok", [3, 0]),
+        ("other", "LEASE_GONE", [1, 0]),
+        ("watch", "ok", [0, 1]),
+        ("watch", "BAD_REQUEST", [0, 1]),
+    ] {
+        let found = cluster.nodes.iter().map(|node| counted_as(node, operation).remove(result).unwrap_or(0));
+        assert_eq!(Vec::from_iter(found), counts, "{operation} {result}");
     }
 }
 

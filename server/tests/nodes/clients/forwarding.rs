@@ -4,16 +4,17 @@ use std::path::Path;
 
 use axum::body::Body;
 use axum::http::Request;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tonic::codegen::Service;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity};
 
+use crate::support::api::Api;
 use crate::support::proxy::{Fault, Proxy};
 use crate::support::web::{exchange, http, request, secure};
-use crate::support::{Cluster, Scratch, TestNode, succeed, until};
+use crate::support::{Cluster, Scratch, Signal, TestNode, succeed, until};
 
 /// Starts a primary and a learner. They keep their roles, however slow the machine is.
-async fn pair(scratch: &Scratch, prepare: impl Fn(&mut TestNode)) -> Cluster {
+pub(super) async fn pair(scratch: &Scratch, prepare: impl Fn(&mut TestNode)) -> Cluster {
     let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
     prepare(cluster.node(1));
     cluster.node(1).start();
@@ -104,6 +105,32 @@ async fn a_write_is_reported_as_not_executed_only_if_it_never_left() {
     assert_eq!(executed(&count).await, (200, "3".to_owned()));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeatable_write_stops_waiting_for_a_frozen_primary_once_it_is_replaced() {
+    let scratch = Scratch::new();
+    let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
+    cluster.start();
+    let count = "POST /v1/kv/n?increment=1";
+    let round = async || {
+        let first = cluster.settled().await.node_id;
+        let (primary, replica) = (&cluster.nodes[first as usize - 1], Api::new(&cluster.nodes[first as usize % 3]));
+        // This also opens the connection on which the next request leaves.
+        let before: u64 = replica.call(count, "").await.text.parse().unwrap();
+        let (key, sum) = (format!("idempotency-key: {before}"), (before + 1).to_string());
+        primary.signal(Signal::STOP);
+        let attempt = replica.once(count, &[&key], "").await;
+        assert_eq!(replica.send(count, &[&key], "").await.text, sum, "{attempt:?}");
+        // The old primary now receives the first attempt.
+        primary.signal(Signal::CONT);
+        cluster.settled().await;
+        assert_eq!(Api::new(primary).call("GET /v1/kv/n", "").await.text, sum);
+        attempt
+    };
+    // On a busy machine, the election can come before the request, or after the connection has failed.
+    let ended = until("a 504 because of the election", round, |reply| reply.text.contains("not answer in time")).await;
+    assert_eq!(ended.outcome(), "504 INDETERMINATE");
+}
+
 /// Sends a damaged envelope to the path for forwarded requests, with a certificate. Returns the status.
 async fn forward_as(node: &TestNode, certs: &Path, name: &str) -> u16 {
     let read = |file: &str| std::fs::read(certs.join(file)).unwrap();
@@ -135,6 +162,10 @@ async fn a_forwarded_request_has_the_rights_of_its_caller() {
     };
     let peek =
         r#"{"conditions": [{"key": "secret", "exists": false}], "operations": [{"op": "delete", "key": "app/1"}]}"#;
+    let range = |end: &str| {
+        let range = json!({"start": "app/x", "end": end, "lsn": 1, "keys": 0});
+        json!({"conditions": [{"range": range}], "operations": [{"op": "delete", "key": "app/1"}]}).to_string()
+    };
     for (user, headers) in [(Some("app"), &[][..]), (None, &[&*token]), (Some("admin"), &[&*token])] {
         for (line, body, status) in [
             ("PUT /v1/kv/app/1", "", 204),
@@ -143,6 +174,13 @@ async fn a_forwarded_request_has_the_rights_of_its_caller() {
             ("POST /v1/kv/secret?increment=1", "", 403),
             ("GET /v1/scan?start=app/", "", 403),
             ("POST /v1/batch", peek, 403),
+            ("POST /v1/batch", &range("app0"), 200),
+            ("POST /v1/batch", &range("b"), 403),
+            ("POST /v1/batch", &range(""), 403),
+            ("POST /v1/get", r#"{"keys": ["app/1"]}"#, 200),
+            ("POST /v1/get", r#"{"keys": ["app/1", "secret"]}"#, 403),
+            ("GET /v1/watch?key=secret", "", 403),
+            ("GET /v1/watch?prefix=app", "", 403),
             ("POST /v1/batch", r#"{"operations": [{"op": "delete_prefix", "key": "app"}]}"#, 403),
         ] {
             assert_eq!(send(user, headers, line, body).await.0, status, "{user:?}: {line}");

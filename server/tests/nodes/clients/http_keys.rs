@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::support::web::{exchange, http, request};
 use crate::support::{Scratch, TestNode, mainstay, read_jsonl};
 
-fn started(scratch: &Scratch) -> TestNode {
+pub(super) fn started(scratch: &Scratch) -> TestNode {
     let mut node = TestNode::new(scratch, 1, &[]);
     node.start();
     node

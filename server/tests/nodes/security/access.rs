@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use crate::support::api::Api;
 use crate::support::web::secure;
 use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, system, tls, until};
 use mainstay_client::{Client, Condition, Error, ErrorClass, Operation, ReadOptions, Scan, Tls, Write};
@@ -39,6 +40,11 @@ impl Place {
         let prefixes: Vec<_> = prefixes.iter().map(|p| p.as_bytes().to_vec()).collect();
         self.admin.create_user(name, role, &prefixes, false).await.unwrap();
         self.client(Some(&self.admin.create_token(name).await.unwrap().token))
+    }
+
+    /// Returns a caller of the HTTP API with a new token of a user.
+    async fn api(&self, name: &str) -> Api {
+        Api::with_token(&self.node, &self.certs, &self.admin.create_token(name).await.unwrap().token)
     }
 
     fn run(&self, args: &[&str]) -> String {
@@ -119,6 +125,20 @@ async fn an_empty_lease_is_closed_to_other_users_with_prefixes() {
     owner.write(Write::new().put_leased("a/1", "", &lease)).await.unwrap();
     owner.revoke(lease).await.unwrap();
     assert!(owner.get("a/1").await.unwrap().is_none());
+
+    let (owner, other) = (place.api("owner").await, place.api("other").await);
+    let lease = owner.call("POST /v1/leases?ttl=10m", "").await.json();
+    let id = lease["id"].as_str().unwrap();
+    for (api, key, outcomes) in [(other, "b/1", [403; 4]), (owner, "a/1", [204, 200, 200, 204])] {
+        let batch = serde_json::json!({"operations": [{"op": "put", "key": key, "value": "", "lease": id}]});
+        let found = [
+            api.call(&format!("PUT /v1/kv/{key}?lease={id}"), "").await,
+            api.call("POST /v1/batch", &batch.to_string()).await,
+            api.call(&format!("POST /v1/leases/{id}"), "").await,
+            api.call(&format!("DELETE /v1/leases/{id}"), "").await,
+        ];
+        assert_eq!(found.map(|reply| reply.status), outcomes);
+    }
 }
 
 #[tokio::test]
@@ -185,6 +205,10 @@ async fn roles_and_prefixes_limit_every_way_in() {
     for (path, token, code) in [
         ("/livez", None, 200),
         ("/readyz", None, 200),
+        ("/v1/openapi.json", None, 200),
+        ("/v1/watch?key=app/1", None, 401),
+        ("/v1/watch?key=app/1", Some(token), 403),
+        ("POST /v1/leases?ttl=10s", Some(token), 403),
         ("/metrics", None, 401),
         ("/metrics", Some("wrong"), 401),
         ("/metrics", Some(token), 200),
@@ -241,11 +265,17 @@ async fn a_revoked_token_ends_open_streams() {
     let change = watch.next().await.unwrap().unwrap();
     assert!(matches!(&change.operations[..], [Operation::Put { value, .. }] if value == b"2"), "{change:?}");
 
+    let over_http = Api::with_token(&place.node, &place.certs, &old.token);
+    let (busy, quiet) = (over_http.watch("key=key").await, over_http.watch("key=quiet").await);
+
     assert_eq!(place.admin.revoke_tokens(&old.id).await.unwrap(), [&old.id[..]]);
     refused("a get on the open stream", "UNAUTHENTICATED", app.get("key").await);
     refused("a put on the open stream", "UNAUTHENTICATED", app.put("key", "3").await);
     place.admin.put("key", "4").await.unwrap();
     refused("an open watch", "UNAUTHENTICATED", watch.next().await);
+    for watch in [busy, quiet] {
+        assert_eq!(watch.failure().await["code"], "UNAUTHENTICATED");
+    }
     let rest = async {
         while scan.next().await?.is_some() {}
         Ok(())

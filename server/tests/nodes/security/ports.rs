@@ -11,7 +11,7 @@ use mainstay_proto::etcd::{PutRequest, WatchRequest};
 use prost::Message;
 
 use crate::etcd::{bytes, channel, cluster, enable, prefix, url};
-use crate::support::web::get;
+use crate::support::web::{get, request};
 use crate::support::{Cluster, PATIENCE, Scratch, TestNode, succeed, until};
 
 /// Asserts that the metrics and the events of a node name a limit and its setting.
@@ -140,6 +140,15 @@ fn a_client_that_sends_too_much_can_read_the_refusal() {
     socket.write_all(&body).unwrap();
     socket.read_to_string(&mut response).unwrap();
     assert!(response.starts_with("HTTP/1.1 413"), "{response}");
+}
+
+#[test]
+fn an_http_client_at_the_port_for_grpc_learns_its_mistake() {
+    let scratch = Scratch::new();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    node.start();
+    let (code, text) = request(&node.client, "PUT", "/v1/kv/k", &[], "v");
+    assert!(code == 400 && text.contains("the HTTP port is 7402"), "{code} {text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

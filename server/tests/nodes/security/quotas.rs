@@ -6,6 +6,7 @@ use mainstay_client::{Client, ErrorClass, Scan, Tls};
 use serde_json::Value;
 
 use crate::etcd;
+use crate::support::api::Api;
 use crate::support::web::{http, secure};
 use crate::support::{Cluster, Scratch, TestNode, check_refusal, json, mainstay, succeed, until};
 
@@ -107,6 +108,8 @@ async fn check_every_port() -> bool {
         answers.push((place.send(node, &place.noisy, "PUT /v1/kv/k", "v").await, "QUOTA_EXCEEDED"));
         answers.push((place.send(node, &place.noisy, "POST /v3/kv/put", ETCD_PUT).await, "too many requests"));
     }
+    let renewed = place.send(&nodes[1], &place.noisy, &format!("POST /v1/leases/{}", lease.id()), "").await;
+    answers.push((place.send(&nodes[1], &place.noisy, "POST /v1/leases?ttl=1m", "").await, "QUOTA_EXCEEDED"));
     let keep_alive = format!(r#"{{"ID": "{}"}}"#, lease.id().cast_signed());
     let kept = place.send(&nodes[0], &place.noisy, "POST /v3/lease/keepalive", &keep_alive).await;
     if place.cluster.primary().await.epoch != epoch {
@@ -120,7 +123,8 @@ async fn check_every_port() -> bool {
     }
     assert!(answers.iter().all(|((code, body), says)| *code == 429 && body.contains(says)), "{answers:?}");
     assert!(kept.1.contains(r#""TTL":"600""#), "a lease must not end because of the quota: {kept:?}");
-    assert_eq!(place.counter("refused", "noisy").await, 8.0);
+    assert_eq!(renewed.0, 200, "{renewed:?}");
+    assert_eq!(place.counter("refused", "noisy").await, 9.0);
     let quiet = place.builder(&place.quiet).connect().unwrap();
     assert_eq!(quiet.get("k").await.unwrap().unwrap().value, b"quiet");
     let view = || place.send(&nodes[1], &place.quiet, "GET /v1/cluster", "");
@@ -188,6 +192,8 @@ async fn an_open_scan_is_in_flight_and_a_watch_is_not() {
     place.quota("--in-flight 1").await;
     let noisy = place.builder(&place.noisy).no_retries().connect().unwrap();
     let _watch = noisy.watch(0, "k", 0).await.unwrap();
+    let api = Api::with_token(&place.cluster.nodes[0], &place.scratch.join("certs"), &place.noisy);
+    let _events = api.watch("key=k").await;
     for _ in 0..20 {
         noisy.get("k").await.unwrap();
         noisy.put("k", "v").await.unwrap();
