@@ -11,6 +11,7 @@ mod forwarding;
 mod frames;
 mod http_keys;
 mod http_leases;
+mod http_openapi;
 mod http_transactions;
 mod http_watches;
 mod leases;
