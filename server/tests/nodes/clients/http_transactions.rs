@@ -48,6 +48,8 @@ async fn a_transaction_commits_unless_what_it_has_read_has_changed() {
         ("POST /v1/get?", 1, "23"),
         ("GET /v1/scan?prefix=k/&", 1, "1234567"),
         ("GET /v1/scan?prefix=k/&limit=2&", 1, "1234"),
+        ("GET /v1/scan?prefix=k/&limit=3&", 1, "123456"),
+        ("GET /v1/scan?prefix=k/&limit=3&", 2, "1234567"),
         ("GET /v1/scan?prefix=k/&limit=2&keys_only&", 2, "1234567"),
         ("GET /v1/scan?prefix=k/&limit=2&reverse&", 1, "4567"),
         ("GET /v1/scan?prefix=k/&limit=2&reverse&", 2, "1234567"),

@@ -57,14 +57,19 @@ pub(super) async fn scan(
     caller.authorize(Action::Read, [KeyScope::Range(&range.start, &range.end)])?;
     // Every scan has the acknowledged writes of all keys, so it needs no time for that.
     let at = ReadOptions { time: None, ..query.read_at()? };
-    let page = page(&node, &caller, &range, at).await?;
+    let is_transaction = query.switch("transaction")?;
+    let mut page = page(&node, &caller, &range, at).await?;
+    // A transaction that takes the only job of a queue must not conflict with the next job.
+    page.has_more |= is_transaction && page.entries.len() as u64 == range.limit;
+    // Nothing comes before the empty key, and as the end of the next page it would mean the end of the keyspace.
+    page.has_more &= !(range.reverse && page.entries.last().is_some_and(|last| last.key.is_empty()));
     if page.bytes > ReplyBudget::SMALL {
         node.service.answers().until_few().await;
     }
     let mut answer = json!({ "lsn": page.lsn.0 });
     answer["entries"] = page.entries.iter().map(|entry| json::entry(entry, range.keys_only)).collect();
     let covered = page.covered(&range);
-    if query.switch("transaction")? {
+    if is_transaction {
         answer["conditions"] = json!([conditions::of_range(&covered)]);
     }
     if page.has_more {
@@ -106,10 +111,8 @@ async fn page(node: &Node, caller: &Caller, range: &ScanRange, at: ReadOptions) 
             }
             page.bytes += entry.key.len() + entry.value.len();
             if page.bytes >= PAGE_BYTES {
-                // Nothing comes before the empty key, and as the end of the next page it would mean the end of the keyspace.
-                let has_more = !(range.reverse && entry.key.is_empty());
                 page.entries.push(entry);
-                return Ok(Page { has_more, ..page });
+                return Ok(Page { has_more: true, ..page });
             }
             // The scan may have to wait for memory. Release this value from its budget, or it could wait for itself.
             entry.value = bytes::Bytes::copy_from_slice(&entry.value);
