@@ -66,6 +66,10 @@ impl NodeHost {
         format!("{}:{}", self.before_port(), self.port + 1)
     }
 
+    pub(super) fn http(&self) -> String {
+        format!("{}:{}", self.before_port(), self.port + 2)
+    }
+
     /// The addresses on which the node listens for clients, for peers and for HTTP.
     pub(super) fn listen(&self) -> [SocketAddr; 3] {
         // In a cloud, a machine's public IP belongs to none of its interfaces.

@@ -104,6 +104,8 @@ pub(super) fn environment(setup: &Setup) -> String {
 pub(super) fn shell(setup: &Setup) -> String {
     // A witness serves no data, but `status` must be able to ask it when the other nodes are down.
     let endpoints: Vec<_> = setup.nodes.iter().map(|node| node.host.client()).collect();
+    let with_data = setup.nodes.iter().filter(|node| node.part != Part::Witness);
+    let http_endpoints: Vec<_> = with_data.map(|node| node.host.http()).collect();
     format!(
         r#"# Lets `mainstay` in this shell act as the administrator of the cluster. Source this file: `. PATH/{SHELL_FILE}`.
 
@@ -112,6 +114,7 @@ mainstay_folder=$(CDPATH='' cd -- "$(dirname -- "${{BASH_SOURCE:-$0}}")" >/dev/n
 [ -f "$mainstay_folder/{SHELL_FILE}" ] && [ -n "${{BASH_VERSION:-}}${{ZSH_VERSION:-}}" ] || mainstay_folder={folder}
 
 export MAINSTAY_ENDPOINTS={endpoints}
+export MAINSTAY_HTTP_ENDPOINTS={http_endpoints}
 export MAINSTAY_REPOSITORY={repository}
 export MAINSTAY_TLS_CERT="$mainstay_folder/{CERTS}/{ADMIN}.crt"
 export MAINSTAY_KEY_FILE="$mainstay_folder/{BACKUP_KEY}"
@@ -125,6 +128,7 @@ unset mainstay_folder
 "#,
         folder = shell_word(&setup.absolute_folder),
         endpoints = shell_word(&endpoints.join(",")),
+        http_endpoints = shell_word(&http_endpoints.join(",")),
         repository = shell_word(&setup.repository),
     )
 }

@@ -117,6 +117,9 @@ fn an_installed_folder_has_the_credentials_and_the_renewed_certificate() {
     }
     let script = ". moved/admin.sh; cd /; test -f \"$MAINSTAY_TLS_CERT\"; printenv AWS_SECRET_ACCESS_KEY";
     assert_eq!(stdout(shell("bash", scratch.path(), script).output().unwrap()), "a&b\n");
+    let script = ". moved/admin.sh; printenv MAINSTAY_HTTP_ENDPOINTS";
+    let endpoints = stdout(shell("bash", scratch.path(), script).output().unwrap());
+    assert_eq!(endpoints, "db1.example.com:7402,db2.example.com:7402,db3.example.com:7402\n");
 }
 
 #[tokio::test]
