@@ -1,11 +1,11 @@
 import { Cluster } from "./cluster.ts";
 import { grant, type Lease } from "./lease.ts";
 import { type Lock, lock, type LockQueues } from "./lock.ts";
-import { type Entry, getRequest, limited, type Range, read, scan, toEntry } from "./read.ts";
+import { type Entry, getRequest, limited, type Range, RANGE_FIELDS, read, scan, toEntry } from "./read.ts";
 import { type ClientOptions, readSettings } from "./settings.ts";
 import { transact, type Transaction } from "./transaction.ts";
 import { type Change, currentLsn, type Selection, watch } from "./watch.ts";
-import type { Bytes, CallOptions } from "./wire.ts";
+import { type Bytes, type CallOptions, checkOptions } from "./wire.ts";
 import { type Lifetime, type Operation, write, type WriteOptions, type Written } from "./write.ts";
 
 /** Sends requests to one cluster. It connects with its first call. */
@@ -14,12 +14,13 @@ export class Client {
   readonly #queues: LockQueues = new Map();
 
   constructor(options: ClientOptions = {}) {
-    if (typeof options !== "object") throw new TypeError('the client takes options, such as { endpoints: "db1:7402" }');
+    checkOptions(options, ["endpoints", "timeoutMs", "tls", "token", "tokenWithoutTls"]);
     this.#cluster = new Cluster(readSettings(options));
   }
 
   /** Returns the newest entry of a key, or `undefined` if the key does not exist. */
   async get(key: Bytes, options: CallOptions = {}): Promise<Entry | undefined> {
+    checkOptions(options, ["signal"]);
     return (await read(this.#cluster, getRequest([key], options))).entries.map(toEntry)[0];
   }
 
@@ -53,11 +54,13 @@ export class Client {
 
   /** Returns the entries of one moment in the order of their keys, also through a failover. */
   scan(range: Range & CallOptions & { atLsn?: number } = {}): AsyncGenerator<Entry, void> {
+    checkOptions(range, [...RANGE_FIELDS, "atLsn", "signal"]);
     return limited(scan((request) => read(this.#cluster, request), range, range.atLsn), range.limit);
   }
 
   /** Returns each committed change once and in order, also through a failover. It ends only with an error. */
   watch(selection: Selection = {}): AsyncGenerator<Change, void> {
+    checkOptions(selection, ["prefix", "key", "after", "signal"]);
     return watch(this.#cluster, selection);
   }
 

@@ -1,6 +1,5 @@
 /** The nodes of a client, and the single attempts to send a request to one of them. */
 
-import { setMaxListeners } from "node:events";
 import http from "node:http";
 import https from "node:https";
 import type { SecureContext } from "node:tls";
@@ -65,8 +64,6 @@ export class Cluster {
     this.settings = settings;
     this.agent = new (settings.tls ? https : http).Agent({ keepAlive: true, timeout: 60_000 });
     this.#secureContext();
-    // Each call in progress listens.
-    setMaxListeners(0, this.life.signal);
   }
 
   /** Sends a request to one node. `unanswered` is at least the number of earlier attempts with an unknown outcome. */

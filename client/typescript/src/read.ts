@@ -24,6 +24,8 @@ export interface Range {
   keysOnly?: boolean;
 }
 
+export const RANGE_FIELDS: string[] = ["prefix", "start", "end", "limit", "reverse", "keysOnly"];
+
 /** The response to a get, or to one request of a scan. */
 export interface Page {
   entries: Fields[];

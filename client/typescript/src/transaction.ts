@@ -3,9 +3,9 @@
 import { interrupted, PAUSE_MS_MAX, sleep } from "./call.ts";
 import type { Cluster, Request } from "./cluster.ts";
 import { ConditionFailed, refusedWith } from "./errors.ts";
-import { type Entry, getRequest, limited, type Page, type Range, read, scan, toEntry } from "./read.ts";
-import { type Bytes, toBase64, toBuffer } from "./wire.ts";
-import { checkOptions, type Lifetime, type Operation, write, type WriteOptions } from "./write.ts";
+import { type Entry, getRequest, limited, type Page, type Range, RANGE_FIELDS, read, scan, toEntry } from "./read.ts";
+import { type Bytes, checkOptions, toBase64, toBuffer } from "./wire.ts";
+import { type Lifetime, type Operation, write, type WriteOptions } from "./write.ts";
 
 export async function transact<T>(cluster: Cluster, run: (tx: Transaction) => T | Promise<T>, options: WriteOptions): Promise<T> {
   const deadline = performance.now() + cluster.settings.timeoutMs;
@@ -57,6 +57,7 @@ export class Transaction {
 
   /** Any change in the pages that the scan has fetched is a conflict. Set a limit if you need only the first entries. */
   scan(range: Range = {}): AsyncGenerator<Entry, void> {
+    checkOptions(range, RANGE_FIELDS);
     return limited(this.#withOwnWrites(range, new Map(this.#written)), range.limit);
   }
 

@@ -36,3 +36,9 @@ export function fromField(fields: Fields, name: string): Buffer {
 export function toDuration(milliseconds: number): string {
   return `${Math.ceil(milliseconds)}ms`;
 }
+
+/** Without types, a misspelled option would silently lose its condition, or select all keys. */
+export function checkOptions(options: object, known: string[]): void {
+  const unknown = typeof options === "object" ? Object.keys(options).find((name) => !known.includes(name)) : options;
+  if (unknown !== undefined) throw new TypeError(`unknown option "${unknown}"; expected an object with ${known.join(", ")}`);
+}

@@ -3,7 +3,7 @@
 import { send } from "./call.ts";
 import type { Cluster } from "./cluster.ts";
 import { Indeterminate } from "./errors.ts";
-import { type Bytes, type CallOptions, toBase64, toDuration } from "./wire.ts";
+import { type Bytes, type CallOptions, checkOptions, toBase64, toDuration } from "./wire.ts";
 
 /** What a write waits for. */
 export type Ack = "local" | "committed" | "replicated" | "archived";
@@ -47,7 +47,7 @@ export interface Reads {
 }
 
 export async function write(cluster: Cluster, operations: readonly Operation[], options: WriteOptions, reads?: Reads): Promise<Written> {
-  checkOptions(options);
+  checkOptions(options, ["conditions", "ack", "signal"]);
   const conditions = [...(reads?.conditions ?? []), ...(options.conditions ?? []).map(encode)];
   const body = JSON.stringify({ conditions, operations: operations.map(encode) });
   const headers = { "idempotency-key": crypto.randomUUID(), "mainstay-ack": options.ack ?? "committed" };
@@ -61,12 +61,6 @@ export async function write(cluster: Cluster, operations: readonly Operation[], 
   const { lsn, incremented } = JSON.parse(answer.body, exactly) as { lsn: bigint; incremented: bigint[] };
   const { "mainstay-ack": level, "mainstay-degraded": degraded } = answer.response.headers;
   return { lsn: Number(lsn), level: level as Ack, isDegraded: degraded === "true", incremented };
-}
-
-/** Without types, a misspelled option would silently lose its condition or its time to live. */
-export function checkOptions(options: object, known: string[] = ["conditions", "ack", "signal"]): void {
-  const unknown = Object.keys(options).find((name) => !known.includes(name));
-  if (unknown) throw new TypeError(`unknown option "${unknown}"`);
 }
 
 /** Returns the JSON of an operation or a condition. The node refuses fields that it does not know. */

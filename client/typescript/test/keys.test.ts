@@ -38,6 +38,8 @@ test("bad arguments write nothing", async (t) => {
     () => db.put("a", "", { condition: { key: "a", exists: true } } as never),
     () => db.put("a", "", { ack: "safe" as never }),
     () => db.increment("a", 0.5),
+    async () => db.scan("a" as never).next(),
+    async () => db.watch({ from: 1 } as never).next(),
     () => db.transaction((tx) => tx.put("a", "", { conditions: [] } as never)),
   ]) {
     await assert.rejects(call, (error: Error) => error.name !== "Indeterminate");
