@@ -24,6 +24,7 @@ type request struct {
 	header       http.Header
 	body         []byte
 	isWrite      bool
+	isUrgent     bool   // the request never waits for its turn, because a busy program must not lose its locks
 	isStream     bool   // the response has no end, so the attempt ends with its header
 	cluster      string // if set, the request is only for this timeline
 }
@@ -59,9 +60,16 @@ func (a *attempt) run(ctx context.Context, c *Client, r request) {
 	if status < 300 && a.response.Header.Get("mainstay-cluster") != "" {
 		return
 	}
+	if status == http.StatusRequestURITooLong {
+		a.failure = &Error{Code: "LIMIT", Message: "the keys are too long for a URL"}
+		return
+	}
 	if json.Unmarshal(a.body, &a.failure) != nil || a.failure == nil || a.failure.Code == "" {
-		// A proxy has answered, or another program, or a node that has no data.
-		text := fmt.Sprintf("status %d, not from a node with data: %.200s", status, bytes.TrimSpace(a.body))
+		// A proxy has answered, or another program.
+		text := fmt.Sprintf("status %d: %.200s", status, bytes.TrimSpace(a.body))
+		if status < 300 {
+			text = "this is a witness, or has no data"
+		}
 		a.fail(c, text, true, status >= 300 && status < 500 && status != http.StatusTooManyRequests)
 		return
 	}

@@ -16,6 +16,8 @@ const (
 	// uploadTime extends that time for each byte of the request.
 	uploadTime = 250 * time.Nanosecond
 	pauseMax   = 200 * time.Millisecond
+	// Further calls wait for their turn. A burst would otherwise slow down the nodes until they seem silent.
+	callsMax = 128
 	// searchSeconds is the time between two steps of the search for the primary.
 	searchSeconds = 3
 )
@@ -67,6 +69,14 @@ func (c *Client) retry(parent context.Context, r request) (*attempt, error) {
 	ctx, cancel := context.WithTimeout(parent, c.timeout)
 	defer cancel()
 	defer context.AfterFunc(c.life, cancel)()
+	if !r.isUrgent {
+		select {
+		case c.running <- struct{}{}:
+			defer func() { <-c.running }()
+		case <-ctx.Done():
+			return nil, c.endedBy(ctx)
+		}
+	}
 	first := c.current.Load()
 	k := call{Client: c, request: r, next: int(first), ended: make(chan *attempt, len(c.nodes))}
 	k.isOpen = make([]bool, len(c.nodes))
@@ -101,7 +111,7 @@ func (c *Client) retry(parent context.Context, r request) (*attempt, error) {
 	failure := c.endedBy(ctx)
 	failure.isIndeterminate = len(k.doubts) > 0
 	if k.lastFailed != nil {
-		failure.Message += "; the last attempt: " + k.lastFailed.Message
+		failure.Message += ": " + k.lastFailed.Message
 	}
 	return nil, failure
 }
@@ -143,7 +153,8 @@ func (k *call) start(parent, deadline context.Context) {
 func (k *call) isFinal(a *attempt, isInterrupted bool) bool {
 	k.isOpen[a.node] = false
 	k.isWrong[a.node] = a.isWrongNode
-	if !isInterrupted {
+	// Wrong settings explain more than a node that is down.
+	if !isInterrupted && (a.isWrongNode || !slices.Contains(k.isWrong, true)) {
 		k.lastFailed = a.failure
 	}
 	wasExcluded := k.isWrite && !slices.Contains(k.doubts, a.number)

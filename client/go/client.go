@@ -52,6 +52,7 @@ type Client struct {
 	transport *http.Transport
 	life      context.Context // ends with Close
 	close     context.CancelFunc
+	running   chan struct{} // has an item for each call in progress
 
 	current      atomic.Int64           // the index of the node that gets the first attempt of a call
 	searchPeriod atomic.Int64           // when the client last left a node that forwards
@@ -79,6 +80,7 @@ func New(config Config) (*Client, error) {
 	}
 	timeout := min(cmp.Or(config.Timeout, 30*time.Second), timeoutMax)
 	c := &Client{nodes: nodes, timeout: timeout, token: token, transport: transport, queues: map[string]*lockQueue{}}
+	c.running = make(chan struct{}, callsMax)
 	c.life, c.close = context.WithCancel(context.Background())
 	return c, nil
 }
@@ -131,7 +133,7 @@ func checkedToken(config Config, hasTLS bool) (string, error) {
 
 func newTransport(files TLSFiles, hasTLS bool) (*http.Transport, error) {
 	dialer := &net.Dialer{Timeout: 10 * time.Second}
-	transport := &http.Transport{DialContext: dialer.DialContext, MaxIdleConnsPerHost: 256, IdleConnTimeout: time.Minute}
+	transport := &http.Transport{DialContext: dialer.DialContext, MaxIdleConnsPerHost: callsMax, IdleConnTimeout: time.Minute}
 	if !hasTLS {
 		return transport, nil
 	}

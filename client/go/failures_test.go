@@ -3,12 +3,14 @@ package mainstay
 import (
 	"bufio"
 	"context"
+	"errors"
 	"io"
 	"net/http"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -73,6 +75,38 @@ func TestASlowClusterStillDecides(t *testing.T) {
 	_, err := db.Put(t.Context(), "a", nil, If(Exists("a")))
 	is(t, err, ErrConditionFailed)
 	equal(t, must(db.Increment(t.Context(), "n", 1)), 1)
+}
+
+func TestABurstWaitsInTheClient(t *testing.T) {
+	t.Parallel()
+	proxy := startProxy(t, startNode(t))
+	db := connect(t, proxy.endpoint)
+	// No call gets a response. The first one that has used all its attempts ends the test.
+	var sent sync.Map
+	ctx, cancel := context.WithCancel(t.Context())
+	counted := func(e exchange) {
+		sent.Store(e.Header.Get("idempotency-key"), true)
+		if e.Header.Get("mainstay-unanswered") == "3" {
+			cancel()
+		}
+		staySilent(e)
+	}
+	proxy.next("/v1/batch", slices.Repeat([]func(exchange){counted}, 10_000)...)
+	var callers sync.WaitGroup
+	var unsent atomic.Int64
+	for range callsMax + 50 {
+		callers.Go(func() {
+			if _, err := db.Increment(ctx, "n", 1); errors.Is(err, ErrNotExecuted) {
+				unsent.Add(1)
+			}
+		})
+	}
+	callers.Wait()
+	calls := 0
+	for range sent.Range {
+		calls++
+	}
+	equal(t, calls <= callsMax && unsent.Load() >= 50, true)
 }
 
 func TestAnEndedCallSaysWhetherItWasSent(t *testing.T) {

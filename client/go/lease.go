@@ -72,7 +72,7 @@ func (l *Lease) renew() {
 	for l.Alive() {
 		sleep(l.life, l.ttl/3-time.Since(*l.renewed.Load()))
 		began := time.Now()
-		_, err := l.client.send(l.life, request{method: "POST", path: "/v1/leases/" + l.id})
+		_, err := l.client.send(l.life, request{method: "POST", path: "/v1/leases/" + l.id, isUrgent: true})
 		if err == nil && l.Alive() {
 			l.renewed.Store(&began)
 		} else if !refusedWith(err, "TIMEOUT") {

@@ -41,8 +41,9 @@ func (c *Client) Transaction(ctx context.Context, function func(tx *Tx) error) e
 		if tx.lost == nil {
 			return err
 		}
-		// The pause grows, so that many transactions can take turns. Its limit keeps an unlucky one from stalling.
-		sleep(ctx, rand.N(min((time.Since(began)+time.Millisecond)<<min(conflicts+1, 8), pauseMax)))
+		// The pause grows, so that many transactions can take turns. Its limit grows slowly, so that an unlucky one does not stall.
+		count := time.Duration(min(conflicts+1, 10))
+		sleep(ctx, rand.N(min((time.Since(began)+1)<<count, count*count*50*time.Millisecond)))
 		if ctx.Err() != nil || time.Now().After(deadline) {
 			failure := c.endedBy(ctx)
 			failure.Message += fmt.Sprintf(" after %d conflicts; the last one: %v", conflicts+1, tx.lost)

@@ -11,6 +11,8 @@ import { Indeterminate, NotExecuted } from "./errors.ts";
 const SILENCE_MS = 500;
 /** That time grows by a millisecond for this many bytes of the request. */
 const UPLOAD_BYTES_PER_MS = 4000;
+/** Further calls wait for their turn. A burst would otherwise slow down the nodes until they seem silent. */
+const CALLS_MAX = 128;
 export const PAUSE_MS_MAX = 200;
 /** The time between two steps of the search for the primary. */
 const SEARCH_MS = 3000;
@@ -33,14 +35,14 @@ class Call {
   readonly #cluster: Cluster;
   readonly #request: Request;
   readonly #result = Promise.withResolvers<Answer>();
-  readonly #first: number;
+  #first = 0;
   /** The open attempts, by their nodes. */
   readonly #open = new Map<number, AbortController>();
   readonly #wrongNodes = new Set<number>();
   /** The numbers of the attempts that may be executed. */
   #doubts: number[] = [];
   #attempts = 0;
-  #next: number;
+  #next = 0;
   #patienceMs: number;
   #timer: NodeJS.Timeout | undefined;
   #isOver = false;
@@ -49,7 +51,6 @@ class Call {
   constructor(cluster: Cluster, request: Request) {
     this.#cluster = cluster;
     this.#request = request;
-    this.#first = this.#next = cluster.current;
     this.#patienceMs = SILENCE_MS + (request.body?.length ?? 0) / UPLOAD_BYTES_PER_MS;
   }
 
@@ -59,11 +60,20 @@ class Call {
     const deadline = setTimeout(stop, this.#cluster.settings.timeoutMs);
     using _closing = onAbort(this.#cluster.life.signal, stop);
     using _aborting = onAbort(signal, stop);
-    try {
+    const cluster = this.#cluster;
+    const begin = () => {
+      cluster.waiting.delete(begin);
+      cluster.running++;
+      this.#first = this.#next = cluster.current;
       this.#start();
+    };
+    if (cluster.running < CALLS_MAX || this.#request.isUrgent) begin();
+    else cluster.waiting.add(begin);
+    try {
       return await this.#result.promise;
     } finally {
       clearTimeout(deadline);
+      if (!cluster.waiting.delete(begin) && --cluster.running < CALLS_MAX) cluster.waiting.values().next().value?.();
     }
   }
 
@@ -109,7 +119,8 @@ class Call {
     const isResolved = (other: number) => (other === number ? !failure.mayBeExecuted : other < number && failure.excludesEarlier);
     this.#doubts = this.#doubts.filter((other) => !isResolved(other));
     if (this.#isOver) return this.#stop();
-    this.#details = `; the last attempt: ${failure.error.message}`;
+    // Wrong settings explain more than a node that is down.
+    if (failure.isWrongNode || this.#wrongNodes.size === 0) this.#details = `: ${failure.error.message}`;
     if (failure.isWrongNode) this.#wrongNodes.add(node);
     if (failure.canRetry && this.#wrongNodes.size < this.#cluster.settings.nodes.length) {
       this.#startIn(Math.random() * Math.min(10 * this.#attempts, PAUSE_MS_MAX));

@@ -24,8 +24,10 @@ export class Client {
     return (await read(this.#cluster, getRequest([key], options))).entries.map(toEntry)[0];
   }
 
-  async put(key: Bytes, value: Bytes, { ttlMs, lease, ...options }: WriteOptions & Lifetime = {}): Promise<Written> {
-    return this.write([{ op: "put", key, value, ttlMs, lease }], options);
+  async put(key: Bytes, value: Bytes, options: WriteOptions & Lifetime = {}): Promise<Written> {
+    checkOptions(options, ["ttlMs", "lease", "conditions", "ack", "signal"]);
+    const { ttlMs, lease, ...others } = options;
+    return this.write([{ op: "put", key, value, ttlMs, lease }], others);
   }
 
   async delete(key: Bytes, options: WriteOptions = {}): Promise<Written> {
@@ -73,13 +75,15 @@ export class Client {
   }
 
   /** Creates a lease with a time to live from one second to one day. */
-  async lease({ ttlMs, signal }: CallOptions & { ttlMs: number }): Promise<Lease> {
-    return grant(this.#cluster, ttlMs, { signal });
+  async lease(options: CallOptions & { ttlMs: number }): Promise<Lease> {
+    checkOptions(options, ["ttlMs", "signal"]);
+    return grant(this.#cluster, options.ttlMs, options);
   }
 
   /** Waits until it has the lock, or the signal is aborted. If the process dies, the lock is free after `ttlMs`. */
-  async lock(key: Bytes, { ttlMs, signal }: CallOptions & { ttlMs: number }): Promise<Lock> {
-    return lock(this.#cluster, this.#queues, key, ttlMs, { signal });
+  async lock(key: Bytes, options: CallOptions & { ttlMs: number }): Promise<Lock> {
+    checkOptions(options, ["ttlMs", "signal"]);
+    return lock(this.#cluster, this.#queues, key, options.ttlMs, options);
   }
 
   /** Ends all calls and connections. Locks that are still held are lost, and become free after their time to live. */

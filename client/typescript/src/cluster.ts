@@ -21,6 +21,8 @@ export interface Request {
   isWrite?: boolean;
   /** The response has no end, so the attempt ends with its headers. */
   isStream?: boolean;
+  /** The request never waits for its turn, because a busy program must not lose its locks. */
+  isUrgent?: boolean;
   /** If set, the request is only for this timeline. */
   timeline?: string | undefined;
   signal?: AbortSignal | undefined;
@@ -57,6 +59,9 @@ export class Cluster {
   /** The number of writes with an unknown outcome, and how many of those a read has waited for. */
   unknown = 0;
   settled = 0;
+  /** The number of calls in progress, and the calls that wait for their turn. */
+  running = 0;
+  readonly waiting: Set<() => void> = new Set();
   readonly agent: http.Agent;
   #tls: { context: SecureContext; loadedAt: number } | undefined;
 
@@ -102,9 +107,12 @@ export class Cluster {
       return answer;
     }
     const error = parseFailure(answer.body);
+    if (status === 414) {
+      return { error: new NotExecuted("LIMIT", "the keys are too long for a URL"), mayBeExecuted: false, canRetry: false };
+    }
     if (!error) {
-      // A proxy has answered, or another program, or a node that has no data.
-      const text = `status ${status}, not from a node with data: ${answer.body.trim().slice(0, 200)}`;
+      // A proxy has answered, or another program.
+      const text = status < 300 ? "this is a witness, or has no data" : `status ${status}: ${answer.body.trim().slice(0, 200)}`;
       return unreachable(this.settings.nodes[answer.node]!, text, true, status >= 300 && status < 500 && status !== 429);
     }
     if (error.code === "WRONG_CLUSTER") {

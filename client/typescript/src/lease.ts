@@ -67,7 +67,7 @@ export class Lease {
       await sleep(this.#ttlMs / 3 - this.#age(), this.signal, false);
       const age = stopwatch();
       try {
-        await send(this.#cluster, { method: "POST", path: `/v1/leases/${this.id}`, signal: this.signal });
+        await send(this.#cluster, { method: "POST", path: `/v1/leases/${this.id}`, isUrgent: true, signal: this.signal });
         if (this.isAlive) this.#age = age;
       } catch (error) {
         if (!refusedWith(error, "TIMEOUT")) break;

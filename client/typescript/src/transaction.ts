@@ -1,6 +1,6 @@
 /** Serializable transactions: a function reads at one LSN, and its writes commit if what it has read is unchanged. */
 
-import { interrupted, PAUSE_MS_MAX, sleep } from "./call.ts";
+import { interrupted, sleep } from "./call.ts";
 import type { Cluster, Request } from "./cluster.ts";
 import { ConditionFailed, refusedWith } from "./errors.ts";
 import { type Entry, getRequest, limited, type Page, type Range, RANGE_FIELDS, read, scan, toEntry } from "./read.ts";
@@ -17,8 +17,9 @@ export async function transact<T>(cluster: Cluster, run: (tx: Transaction) => T 
     } catch (error) {
       if (!tx.conflict) throw error;
     }
-    // The pause grows, so that many transactions can take turns. Its limit keeps an unlucky one from stalling.
-    await sleep(Math.random() * Math.min((performance.now() - began) * 2 ** conflicts, PAUSE_MS_MAX), options.signal);
+    // The pause grows, so that many transactions can take turns. Its limit grows slowly, so that an unlucky one does not stall.
+    const pauseMsMax = Math.min((performance.now() - began) * 2 ** conflicts, 50 * conflicts ** 2, 5000);
+    await sleep(Math.random() * pauseMsMax, options.signal);
     if (options.signal?.aborted || performance.now() > deadline) {
       throw interrupted(cluster, options.signal, ` after ${conflicts} conflicts; the last one: ${tx.conflict}`);
     }

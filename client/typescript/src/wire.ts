@@ -34,11 +34,13 @@ export function fromField(fields: Fields, name: string): Buffer {
 }
 
 export function toDuration(milliseconds: number): string {
+  if (!(milliseconds > 0)) throw new RangeError(`ttlMs must be a number of milliseconds, not ${milliseconds}`);
   return `${Math.ceil(milliseconds)}ms`;
 }
 
 /** Without types, a misspelled option would silently lose its condition, or select all keys. */
 export function checkOptions(options: object, known: string[]): void {
-  const unknown = typeof options === "object" ? Object.keys(options).find((name) => !known.includes(name)) : options;
-  if (unknown !== undefined) throw new TypeError(`unknown option "${unknown}"; expected an object with ${known.join(", ")}`);
+  const isObject = typeof options === "object" && options !== null;
+  const unknown = isObject ? Object.keys(options).find((name) => !known.includes(name)) : String(options);
+  if (unknown !== undefined) throw new TypeError(`unexpected "${unknown}"; pass an object with ${known.join(", ")}`);
 }

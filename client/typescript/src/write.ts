@@ -3,6 +3,7 @@
 import { send } from "./call.ts";
 import type { Cluster } from "./cluster.ts";
 import { Indeterminate } from "./errors.ts";
+import { Lease } from "./lease.ts";
 import { type Bytes, type CallOptions, checkOptions, toBase64, toDuration } from "./wire.ts";
 
 /** What a write waits for. */
@@ -13,7 +14,7 @@ export type Condition = { key: Bytes } & ({ exists: boolean } | { version: numbe
 /** When the key of a put is deleted: after a time, or when a lease ends. */
 export interface Lifetime {
   ttlMs?: number | undefined;
-  lease?: { readonly id: string } | undefined;
+  lease?: Lease | undefined;
 }
 
 /** Increments are executed after all other operations of a batch. */
@@ -63,9 +64,11 @@ export async function write(cluster: Cluster, operations: readonly Operation[], 
   return { lsn: Number(lsn), level: level as Ack, isDegraded: degraded === "true", incremented };
 }
 
-/** Returns the JSON of an operation or a condition. The node refuses fields that it does not know. */
+/** Returns the JSON of an operation or a condition. The node refuses fields that do not fit together. */
 function encode(item: Operation | Condition): object {
+  checkOptions(item, ["op", "key", "value", "ttlMs", "lease", "by", "exists", "version"]);
   const { key, value, ttlMs, lease, by, ...others } = item as { key: Bytes; value?: Bytes; by?: number | bigint } & Lifetime;
+  if (lease !== undefined && !(lease instanceof Lease)) throw new TypeError("lease must be the result of db.lease, or lock.lease");
   return {
     ...others,
     key_base64: toBase64(key),

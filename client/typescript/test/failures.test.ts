@@ -53,6 +53,27 @@ test("a slow cluster still decides", async (t) => {
   assert.equal(await db.increment("n"), 1);
 });
 
+test("a burst waits in the client", async (t) => {
+  const proxy = await startProxy(t, await startNode(t));
+  const db = connect(t, proxy.endpoint);
+  await db.lsn();
+  const keys = new Set();
+  let finished = 0;
+  let most = 0;
+  proxy.rules["/v1/batch"] = always((exchange) => {
+    most = Math.max(most, keys.add(exchange.request.headers["idempotency-key"]).size - finished);
+    return pass(exchange);
+  });
+  const calls = Array.from({ length: 600 }, () => db.increment("n").then(() => finished++));
+  const abort = new AbortController();
+  const waiting = db.increment("n", 1, { signal: abort.signal });
+  abort.abort();
+  await assert.rejects(waiting, { name: "NotExecuted", code: "CANCELED" });
+  await Promise.all(calls);
+  assert.equal(await db.increment("n", 0), 600);
+  assert(most <= 128, `${most} calls at once`);
+});
+
 test("an ended call says whether it was sent", async (t) => {
   const node = await startNode(t);
   const proxy = await startProxy(t, node);

@@ -29,7 +29,13 @@ test("keys and values stay as they are", async (t) => {
 
 test("bad arguments write nothing", async (t) => {
   const db = connect(t, (await startNode(t)).http);
+  const lease = await db.lease({ ttlMs: 60_000 });
   for (const call of [
+    ...[lease.id, Promise.resolve(lease), null].map((wrong) => () => db.put("a", "", { lease: wrong as never })),
+    () => db.write([{ op: "put", key: "a", value: "", ttl: "1s" } as never]),
+    () => db.put("a", "", 1000 as never),
+    () => db.lock("a", { ttl: 5000 } as never),
+    () => db.scan({ prefix: Buffer.alloc(30_000) }).next(),
     () => db.put("a", "\ud83d"),
     () => db.put("a", [1] as never),
     () => db.put("a", undefined as never),
@@ -42,7 +48,7 @@ test("bad arguments write nothing", async (t) => {
     async () => db.watch({ from: 1 } as never).next(),
     () => db.transaction((tx) => tx.put("a", "", { conditions: [] } as never)),
   ]) {
-    await assert.rejects(call, (error: Error) => error.name !== "Indeterminate");
+    await assert.rejects(call, (error: Error) => !/Indeterminate|HTTP port/.test(String(error)));
   }
   assert.equal(await describe(db.scan()), "");
 });
