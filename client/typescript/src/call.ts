@@ -3,9 +3,9 @@
  * Each node has at most one open attempt.
  */
 
-import { setTimeout as setTimeoutPromise } from "node:timers/promises";
 import type { Answer, Cluster, Failure, Request } from "./cluster.ts";
 import { Indeterminate, NotExecuted } from "./errors.ts";
+import { onAbort } from "./signals.ts";
 
 /** The time without a response after which the next node gets an attempt. A frozen node gives no error. */
 const SILENCE_MS = 500;
@@ -141,7 +141,8 @@ class Call {
 
   #reject(error: NotExecuted): void {
     const { code, message, cause } = error;
-    this.#result.reject(this.#doubts.length > 0 ? new Indeterminate(code, `the write may have been executed: ${message}`, { cause }) : error);
+    const unknown = () => new Indeterminate(code, `the write may have been executed: ${message}`, { cause });
+    this.#result.reject(this.#doubts.length > 0 ? unknown() : error);
     this.#endAttempts();
   }
 
@@ -150,16 +151,4 @@ class Call {
     clearTimeout(this.#timer);
     this.#open.forEach((abort) => abort.abort());
   }
-}
-
-/** Calls a function when a signal is aborted, or at once if it was, until the result is disposed. */
-export function onAbort(signal: AbortSignal | undefined, listener: () => void): Disposable {
-  if (signal?.aborted) listener();
-  signal?.addEventListener("abort", listener);
-  return { [Symbol.dispose]: () => signal?.removeEventListener("abort", listener) };
-}
-
-/** Waits for some time, or until the signal is aborted. */
-export async function sleep(milliseconds: number, signal: AbortSignal | undefined, ref = true): Promise<void> {
-  await setTimeoutPromise(Math.max(milliseconds, 0), undefined, { signal, ref }).catch(() => {});
 }

@@ -1,8 +1,9 @@
 /** Leases. `proto/README.md` states the rules. */
 
-import { onAbort, send, sleep } from "./call.ts";
+import { send } from "./call.ts";
 import type { Cluster } from "./cluster.ts";
 import { refusedWith } from "./errors.ts";
+import { onAbort, sleep } from "./signals.ts";
 import { type CallOptions, toDuration } from "./wire.ts";
 
 /** Only the wall clock includes a suspension of the machine, and only the monotonic one never goes back. */

@@ -1,10 +1,11 @@
 /** Locks: a key with a lease, which only one client at a time can create. `proto/README.md` states the rules. */
 
-import { interrupted, onAbort, PAUSE_MS_MAX, sleep } from "./call.ts";
+import { interrupted, PAUSE_MS_MAX } from "./call.ts";
 import type { Cluster } from "./cluster.ts";
 import { ConditionFailed, Indeterminate, NotExecuted, refusedWith } from "./errors.ts";
 import { grant, type Lease } from "./lease.ts";
 import { getRequest, read } from "./read.ts";
+import { onAbort, sleep } from "./signals.ts";
 import { watch } from "./watch.ts";
 import { type Bytes, type CallOptions, toBase64 } from "./wire.ts";
 import { type Condition, write } from "./write.ts";

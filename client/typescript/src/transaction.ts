@@ -1,9 +1,10 @@
 /** Serializable transactions: a function reads at one LSN, and its writes commit if what it has read is unchanged. */
 
-import { interrupted, sleep } from "./call.ts";
+import { interrupted } from "./call.ts";
 import type { Cluster, Request } from "./cluster.ts";
 import { ConditionFailed, refusedWith } from "./errors.ts";
 import { type Entry, getRequest, limited, type Page, type Range, RANGE_FIELDS, read, scan, toEntry } from "./read.ts";
+import { sleep } from "./signals.ts";
 import { type Bytes, checkOptions, toBase64, toBuffer } from "./wire.ts";
 import { type Lifetime, type Operation, write, type WriteOptions } from "./write.ts";
 

@@ -1,10 +1,11 @@
 /** Watches. The node checks the ID of the last event, so a watch continues at any node. */
 
 import type { IncomingMessage } from "node:http";
-import { onAbort, send, sleep } from "./call.ts";
+import { send } from "./call.ts";
 import { BODY_BYTES_MAX, type Cluster } from "./cluster.ts";
 import { parseFailure } from "./errors.ts";
 import { type Entry, getRequest, read, toEntry } from "./read.ts";
+import { onAbort, sleep } from "./signals.ts";
 import { type Bytes, type CallOptions, type Fields, fromField, toParameter } from "./wire.ts";
 
 /** The time without a heartbeat after which a watch leaves its node. Nodes send one each second. */

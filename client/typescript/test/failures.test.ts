@@ -2,7 +2,8 @@ import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
-import { command, connect, describe, type Exchange, loseResponse, pass, type Rule, scratch, startNode, startProxy, staySilent } from "./nodes.ts";
+import type { Exchange, Rule } from "./nodes.ts";
+import { command, connect, describe, loseResponse, pass, scratch, startNode, startProxy, staySilent } from "./nodes.ts";
 
 const always = (rule: Rule) => Array<Rule>(1000).fill(rule);
 
