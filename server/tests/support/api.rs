@@ -30,7 +30,8 @@ pub struct Reply {
 
 impl Reply {
     async fn of(response: Response) -> Self {
-        let (status, headers) = (response.status().as_u16(), response.headers().clone());
+        let status = response.status().as_u16();
+        let headers = response.headers().clone();
         Self { status, headers, text: timeout(PATIENCE, response.text()).await.unwrap().unwrap() }
     }
 

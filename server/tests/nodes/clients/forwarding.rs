@@ -113,10 +113,12 @@ async fn a_repeatable_write_stops_waiting_for_a_frozen_primary_once_it_is_replac
     let count = "POST /v1/kv/n?increment=1";
     let round = async || {
         let first = cluster.settled().await.node_id;
-        let (primary, replica) = (&cluster.nodes[first as usize - 1], Api::new(&cluster.nodes[first as usize % 3]));
+        let primary = &cluster.nodes[first as usize - 1];
+        let replica = Api::new(&cluster.nodes[first as usize % 3]);
         // This also opens the connection on which the next request leaves.
         let before: u64 = replica.call(count, "").await.text.parse().unwrap();
-        let (key, sum) = (format!("idempotency-key: {before}"), (before + 1).to_string());
+        let key = format!("idempotency-key: {before}");
+        let sum = (before + 1).to_string();
         primary.signal(Signal::STOP);
         let attempt = replica.once(count, &[&key], "").await;
         assert_eq!(replica.send(count, &[&key], "").await.text, sum, "{attempt:?}");

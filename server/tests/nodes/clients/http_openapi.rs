@@ -42,7 +42,8 @@ fn operation(method: &str, path: &str) -> String {
 
 impl Document {
     async fn of(api: &Api) -> Self {
-        let (json, mut compiler) = (api.call("GET /v1/openapi.json", "").await.json(), Compiler::new());
+        let json = api.call("GET /v1/openapi.json", "").await.json();
+        let mut compiler = Compiler::new();
         compiler.add_resource("urn:openapi", json.clone()).unwrap();
         Self { json, compiler, schemas: Schemas::new(), seen: BTreeSet::new() }
     }

@@ -27,7 +27,8 @@ async fn keys_are_read_at_an_earlier_lsn() {
         let keys = r#"{"keys_base64": ["/w==", "YQ==", "YQ=="]}"#;
         api.call(&format!("POST /v1/get?transaction=true&lsn={lsn}"), keys).await.json()
     };
-    let (entry, condition) = (json!({"key": "a", "value": "old", "version": old}), json!({"key": "a", "version": old}));
+    let entry = json!({"key": "a", "value": "old", "version": old});
+    let condition = json!({"key": "a", "version": old});
     let conditions = json!([{"key_base64": "/w==", "version": 0}, condition, condition]);
     assert_eq!(get(old).await, json!({"lsn": old, "entries": [entry, entry], "conditions": conditions}));
     assert_eq!(get(binary).await["entries"][0], json!({"key_base64": "/w==", "value": "", "version": binary}));
@@ -58,7 +59,8 @@ async fn a_transaction_commits_unless_what_it_has_read_has_changed() {
         let puts = "1234567".chars().map(|key| ("PUT", key));
         for (method, key) in puts.chain("246".chars().map(|key| ("DELETE", key))) {
             batch(&[], &reset).await.lsn();
-            let (mut line, mut conditions) = (format!("{read}transaction=true"), Vec::new());
+            let mut line = format!("{read}transaction=true");
+            let mut conditions = Vec::new();
             for _ in 0..pages {
                 let keys = if line.starts_with("POST") { r#"{"keys": ["k/2", "k/3"]}"# } else { "" };
                 let page = api.call(&line, keys).await.json();

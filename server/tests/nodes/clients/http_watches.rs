@@ -13,7 +13,8 @@ async fn an_event_holds_the_watched_part_of_one_write() {
     let mut node = started(&scratch);
     let api = Api::new(&node);
     api.call("PUT /v1/kv/k/a", "before").await.lsn();
-    let (mut prefix, mut key) = (api.watch("prefix=k/").await, api.watch("key=k/a").await);
+    let mut prefix = api.watch("prefix=k/").await;
+    let mut key = api.watch("key=k/a").await;
     let write = async |operations: Value| {
         api.call("POST /v1/batch", &json!({ "operations": operations }).to_string()).await.lsn()
     };
@@ -50,7 +51,8 @@ async fn an_event_holds_the_watched_part_of_one_write() {
     }
 
     api.call("PUT /v1/kv/k/a?ttl=100ms", "").await.lsn();
-    let (put, expiry) = (key.change().await, key.change().await);
+    let put = key.change().await;
+    let expiry = key.change().await;
     assert!(
         put["operations"][0]["expiry_us"].as_u64().unwrap() <= expiry["time_us"].as_u64().unwrap(),
         "{put} {expiry}"
@@ -89,11 +91,13 @@ async fn a_watch_resumes_at_another_node_without_a_missed_or_repeated_change() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_position_in_other_data_is_gone() {
-    let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
+    let scratch = Scratch::new();
+    let elsewhere = Scratch::new();
     let bucket = scratch.bucket();
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket, "--take-over"]);
     node.start();
-    let (api, other_node) = (Api::new(&node), started(&elsewhere));
+    let api = Api::new(&node);
+    let other_node = started(&elsewhere);
     let other = Api::new(&other_node);
     node.archived("first").await;
     succeed(&["backup", "create", "--endpoints", &node.client]);
@@ -149,7 +153,8 @@ async fn a_node_that_is_cut_off_serves_only_watches_that_accept_old_data() {
     let api = Api::new(&cluster.nodes[1]);
     let before = api.call("PUT /v1/kv/other", "").await.lsn();
     let [query, stale_query] = ["", "&stale=true"].map(|stale| format!("key=k&after={before}{stale}"));
-    let (mut watch, mut stale) = (api.watch(&query).await, api.watch(&stale_query).await);
+    let mut watch = api.watch(&query).await;
+    let mut stale = api.watch(&stale_query).await;
     let lsn = api.call("PUT /v1/kv/k", "1").await.lsn();
     assert_eq!([&watch.change().await["lsn"], &stale.change().await["lsn"]], [lsn, lsn]);
 

@@ -126,7 +126,8 @@ async fn an_empty_lease_is_closed_to_other_users_with_prefixes() {
     owner.revoke(lease).await.unwrap();
     assert!(owner.get("a/1").await.unwrap().is_none());
 
-    let (owner, other) = (place.api("owner").await, place.api("other").await);
+    let owner = place.api("owner").await;
+    let other = place.api("other").await;
     let lease = owner.call("POST /v1/leases?ttl=10m", "").await.json();
     let id = lease["id"].as_str().unwrap();
     for (api, key, outcomes) in [(other, "b/1", [403; 4]), (owner, "a/1", [204, 200, 200, 204])] {
@@ -266,7 +267,8 @@ async fn a_revoked_token_ends_open_streams() {
     assert!(matches!(&change.operations[..], [Operation::Put { value, .. }] if value == b"2"), "{change:?}");
 
     let over_http = Api::with_token(&place.node, &place.certs, &old.token);
-    let (busy, quiet) = (over_http.watch("key=key").await, over_http.watch("key=quiet").await);
+    let busy = over_http.watch("key=key").await;
+    let quiet = over_http.watch("key=quiet").await;
 
     assert_eq!(place.admin.revoke_tokens(&old.id).await.unwrap(), [&old.id[..]]);
     refused("a get on the open stream", "UNAUTHENTICATED", app.get("key").await);

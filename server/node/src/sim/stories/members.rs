@@ -13,7 +13,8 @@ use crate::sim::{play, secs};
 fn an_isolated_primary_rejects_reads_that_could_be_stale() {
     play(async |w| {
         let nodes = w.create(&EAST, &[]).await;
-        let (old, others) = (nodes[0], &nodes[1..]);
+        let old = nodes[0];
+        let others = &nodes[1..];
         w.process(old).pause();
         w.set_cut_off(&[old], true);
         let write = w.put(others, Committed).await;
@@ -36,7 +37,8 @@ fn an_isolated_primary_rejects_reads_that_could_be_stale() {
 fn a_replaced_primary_does_not_call_the_position_of_a_watch_gone() {
     play(async |w| {
         let nodes = w.create(&EAST, &[]).await;
-        let (old, others) = (nodes[0], &nodes[1..]);
+        let old = nodes[0];
+        let others = &nodes[1..];
         w.process(old).pause();
         w.set_cut_off(&[old], true);
         let write = w.put(others, Committed).await;
