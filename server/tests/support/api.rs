@@ -108,7 +108,9 @@ impl Api {
         if response.status() != 200 {
             return Err(Reply::of(response).await);
         }
-        let (api, query, last_id) = (self.clone(), query.to_owned(), last_id.to_owned());
+        let api = self.clone();
+        let query = query.to_owned();
+        let last_id = last_id.to_owned();
         Ok(Watch { api, query, last_id, response, unread: Vec::new() })
     }
 
