@@ -73,7 +73,8 @@ func (a *attempt) run(ctx context.Context, c *Client, r request) {
 		a.fail(c, text, true, status >= 300 && status < 500 && status != http.StatusTooManyRequests)
 		return
 	}
-	a.failure.isIndeterminate = status == http.StatusGatewayTimeout
+	// A proxy's error can look like that of a node, but it proves nothing.
+	a.failure.isIndeterminate = status == http.StatusGatewayTimeout || a.response.Header.Get("mainstay-cluster") == ""
 	a.canRetry = a.failure.isIndeterminate || status == http.StatusServiceUnavailable || status == http.StatusTooManyRequests
 	if a.failure.Code == "WRONG_CLUSTER" {
 		known := c.adopt(a.response.Header.Get("mainstay-cluster"))

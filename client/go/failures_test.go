@@ -23,7 +23,11 @@ func TestAWriteIsExecutedOnce(t *testing.T) {
 		loseResponse(e)
 		http.Error(e.writer, "no upstream", http.StatusBadGateway)
 	}
-	for n, fault := range []func(exchange){loseResponse, staySilent, badGateway} {
+	likeANode := func(e exchange) {
+		loseResponse(e)
+		http.Error(e.writer, `{"code": "BAD_GATEWAY", "error": "no upstream"}`, http.StatusBadGateway)
+	}
+	for n, fault := range []func(exchange){loseResponse, staySilent, badGateway, likeANode} {
 		proxy.next("/v1/batch", fault, fault)
 		equal(t, must(db.Increment(t.Context(), "n", 1)), int64(n+1))
 	}

@@ -27,7 +27,8 @@ type lockQueue struct {
 	waiters int
 }
 
-// Lock waits until it has the lock, or the context ends. If the process dies, the lock is free after its time to live.
+// Lock waits until it has the lock, the context ends, or an outage outlasts the client's timeout.
+// If the process dies, the lock is free after its time to live.
 func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration) (*Lock, error) {
 	queue := c.countWaiter(key, 1)
 	defer c.countWaiter(key, -1)

@@ -121,7 +121,9 @@ export class Cluster {
       return { error, mayBeExecuted: false, canRetry: isWrongNode || !request.timeline, isWrongNode };
     }
     const excludesEarlier = headers["mainstay-unanswered"] === String(unanswered);
-    return { error, mayBeExecuted: status === 504, canRetry: [429, 503, 504].includes(status), excludesEarlier };
+    // A proxy's error can look like that of a node, but it proves nothing.
+    const mayBeExecuted = status === 504 || !offered;
+    return { error, mayBeExecuted, canRetry: mayBeExecuted || status === 429 || status === 503, excludesEarlier };
   }
 
   /** Reads the files again from time to time, so that they can be renewed. */

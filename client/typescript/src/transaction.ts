@@ -2,7 +2,7 @@
 
 import { interrupted } from "./call.ts";
 import type { Cluster, Request } from "./cluster.ts";
-import { ConditionFailed, refusedWith } from "./errors.ts";
+import { ConditionFailed, Indeterminate, refusedWith } from "./errors.ts";
 import { type Entry, getRequest, limited, type Page, type Range, RANGE_FIELDS, read, scan, toEntry } from "./read.ts";
 import { sleep } from "./signals.ts";
 import { type Bytes, checkOptions, toBase64, toBuffer } from "./wire.ts";
@@ -16,7 +16,8 @@ export async function transact<T>(cluster: Cluster, run: (tx: Transaction) => T 
     try {
       return await tx.commit(run);
     } catch (error) {
-      if (!tx.conflict) throw error;
+      // A read that the function has not awaited can report a conflict after the commit was sent.
+      if (!tx.conflict || error instanceof Indeterminate) throw error;
     }
     // The pause grows, so that many transactions can take turns. Its limit grows slowly, so that an unlucky one does not stall.
     const pauseMsMax = Math.min((performance.now() - began) * 2 ** conflicts, 50 * conflicts ** 2, 5000);

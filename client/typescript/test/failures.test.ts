@@ -10,11 +10,12 @@ const always = (rule: Rule) => Array<Rule>(1000).fill(rule);
 test("a write is executed once", async (t) => {
   const proxy = await startProxy(t, await startNode(t));
   const db = connect(t, proxy.endpoint);
-  const badGateway: Rule = async (exchange) => {
+  const badGateway = (body: string): Rule => async (exchange) => {
     await loseResponse(exchange);
-    exchange.response.writeHead(502).end("no upstream");
+    exchange.response.writeHead(502).end(body);
   };
-  for (const [n, fault] of [loseResponse, staySilent, badGateway].entries()) {
+  const likeANode = badGateway('{"code": "BAD_GATEWAY", "error": "no upstream"}');
+  for (const [n, fault] of [loseResponse, staySilent, badGateway("no upstream"), likeANode].entries()) {
     proxy.rules["/v1/batch"] = [fault, fault];
     assert.equal(await db.increment("n"), n + 1);
   }
@@ -44,6 +45,29 @@ test("a refusal without confirmation leaves the outcome unknown", async (t) => {
   proxy.rules["/v1/get"] = [read.resolve];
   await db.get("a");
   assert.match((await read.promise).request.url!, /settled/);
+});
+
+test("a transaction never runs again after a commit with an unknown outcome", async (t) => {
+  const proxy = await startProxy(t, await startNode(t));
+  const db = connect(t, proxy.endpoint);
+  const refuse = (status: number, code: string): Rule => ({ request, response }) =>
+    response.writeHead(status, { "mainstay-cluster": request.headers["mainstay-cluster"] }).end(JSON.stringify({ code }));
+  const committed = Promise.withResolvers();
+  let abandonedRead: Promise<unknown> | undefined;
+  // A read that the function has not awaited fails while the commit is on its way.
+  proxy.rules["/v1/get"] = always((exchange) => committed.promise.then(() => refuse(410, "HISTORY_GONE")(exchange)));
+  const loseCommit: Rule = async (exchange) => {
+    committed.resolve(await loseResponse(exchange));
+    await abandonedRead;
+  };
+  proxy.rules["/v1/batch"] = [loseCommit, ...always(refuse(403, "PERMISSION_DENIED"))];
+  let runs = 0;
+  const transaction = db.transaction((tx) => {
+    assert.equal(++runs, 1);
+    abandonedRead = tx.get("a").catch(() => {});
+    tx.put("b", "");
+  });
+  await assert.rejects(transaction, { name: "Indeterminate" });
 });
 
 test("a slow cluster still decides", async (t) => {
