@@ -13,11 +13,13 @@ import threading
 import time
 import weakref
 from collections.abc import AsyncGenerator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Generic
 
 import grpc
 import grpc.aio
 
+from ._asyncio_frames import SharedWire
 from ._shell import (
     Canceled,
     Metadata,
@@ -26,6 +28,7 @@ from ._shell import (
     Options,
     Request,
     Response,
+    Result,
     Shell,
     Task,
     Work,
@@ -73,6 +76,20 @@ class AsyncShell(Shell):
         if credentials is None:
             return _Connection(self, grpc.aio.insecure_channel(target, options))
         return _Connection(self, grpc.aio.secure_channel(target, credentials, options))
+
+    def pool(self) -> SharedWire:
+        return SharedWire(self.loop)
+
+    async def run_blocking(self, function: Callable[[], Result]) -> Result | None:
+        # The threads of the loop's own pool may all be busy, and would outlive the client.
+        thread = ThreadPoolExecutor(1, "mainstay-connect")
+        try:
+            return await self.loop.run_in_executor(thread, function)
+        except RuntimeError:
+            # No pool takes work after the main thread has ended.
+            return None
+        finally:
+            thread.shutdown(wait=False)
 
     async def exchange(self, host: str, port: int, request: bytes, timeout: float) -> bytes:
         async def exchange() -> bytes:

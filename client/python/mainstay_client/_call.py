@@ -5,14 +5,26 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Generic
+from typing import Generic, cast
 
 import grpc
 
-from ._errors import Error, Indeterminate, NeverRetry, NotExecuted, can_retry, combine, from_status, unanswered
+from ._errors import (
+    Error,
+    Indeterminate,
+    NeverRetry,
+    NotExecuted,
+    can_retry,
+    combine,
+    from_detail,
+    from_status,
+    unanswered,
+)
+from ._frames import Frames
 from ._route import Primary, Route
-from ._shell import Call, Canceled, Method, NotSent, Request, Response, Shell, Signal
+from ._shell import Call, Canceled, Method, NotSent, Pending, Request, Response, Shell, Signal
 from ._watchdog import Wait, Watchdog
+from ._wire import Broken
 
 PAUSE_MIN, _PAUSE_MAX = 0.02, 0.5
 # No retry is sent with less time than this.
@@ -26,6 +38,16 @@ class Caller:
         self.shell = shell
         self.route = route
         self.watchdog = Watchdog(shell, route)
+        self._frames: Frames | None = None
+
+    def frames(self, primary: Primary) -> Frames:
+        """Starts from scratch whenever the route has looked for the primary. Its address may lead elsewhere by then."""
+        frames = self._frames
+        if frames is None or not frames.serves(primary):
+            if frames:
+                frames.close()
+            frames = self._frames = Frames(self.shell, self.route, primary)
+        return frames
 
     async def at_primary(
         self,
@@ -85,6 +107,15 @@ class Attempt:
             raise NeverRetry("the cluster has started a new timeline during the transaction", "CLUSTER_CHANGED")
 
     async def send(self, method: Method[Request, Response], request: Request) -> Response:
+        if method.field and (framed := self.caller.frames(self.primary).call(method, request)):
+            reply = await self.receive(framed, self.deadline)
+            assert reply is not None
+            kind = reply.WhichOneof("reply")
+            if kind in ("get", "write"):
+                return cast(Response, getattr(reply, kind))
+            error = from_detail(reply.error.message, reply.error)
+            self.caller.route.failed(self.primary, error)
+            raise error
         timeout = max(self.deadline - time.monotonic(), 0)
         call = self.primary.node.connection().call(method, request, timeout, self.primary.metadata)
         response = await self.receive(call, math.inf)
@@ -100,7 +131,7 @@ class Attempt:
             raise NotExecuted(f"{self.primary.node.endpoint} has ended the stream without a response", "BROKEN")
         return stream, first
 
-    async def receive(self, call: Call[Response], deadline: float) -> Response | None:
+    async def receive(self, call: Pending[Response], deadline: float) -> Response | None:
         """Waits for a response, unless the watchdog cancels the call. Converts the errors."""
         endpoint, wait = self.primary.node.endpoint, Wait(self.primary, call.cancel, deadline, time.monotonic())
         try:
@@ -108,6 +139,10 @@ class Attempt:
             return await call.receive(deadline)
         except grpc.RpcError as status:
             error = from_status(endpoint, status, writes=self.writes)
+        except Broken as why:
+            self.primary.node.pause_frames()
+            what = f"the connection to {endpoint} broke before the response: {why}"
+            error = unanswered(what, "BROKEN", writes=self.writes)
         except NotSent:
             error = NotExecuted(f"the connection to {endpoint} was closed", "UNREACHABLE")
         except Canceled:

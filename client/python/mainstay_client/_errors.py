@@ -66,7 +66,7 @@ def from_status(endpoint: str, status: grpc.RpcError, *, writes: bool) -> Error:
     """Converts a failed gRPC call. `writes` says whether the call could have changed anything."""
     text = status.details() or ""
     if detail := _detail(status):
-        return _from_detail(text, detail)
+        return from_detail(text, detail)
     if status.code() == grpc.StatusCode.UNIMPLEMENTED:
         return NeverRetry(f"{endpoint} does not know this call; {_CLIENT_PORT}", "UNREACHABLE")
     if status.code() == grpc.StatusCode.UNAVAILABLE and text.startswith(_NOT_SENT):
@@ -93,7 +93,7 @@ def _detail(status: grpc.RpcError) -> kv.ErrorDetail | None:
     return detail if detail.code else None
 
 
-def _from_detail(text: str, detail: kv.ErrorDetail) -> Error:
+def from_detail(text: str, detail: kv.ErrorDetail) -> Error:
     if detail.code == "CONDITION_FAILED":
         error = ConditionFailed(text, detail.code)
         if detail.HasField("current"):

@@ -18,6 +18,11 @@ def is_in_use() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
+def blocks_on_sockets() -> bool:
+    """Whether a greenlet that waits for a socket would block the others, because the program has patched too little."""
+    return is_in_use() and not all(map(sys.modules["gevent.monkey"].is_module_patched, ("socket", "ssl", "select")))
+
+
 @functools.cache
 def prepare() -> None:
     """Call this before opening a channel."""

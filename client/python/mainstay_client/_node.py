@@ -1,15 +1,19 @@
 """One node: its address, its connection, and the calls that it serves."""
 
+import math
 import re
+import time
 from typing import Any
 
 import grpc
 
 from ._shell import Connection, Method, Options, Shell
 from ._tls import NODE_NAME, Tls
+from ._wire import MESSAGE_BYTES_MAX
 from .generated.mainstay.v1 import kv_pb2 as kv
 
-MESSAGE_BYTES_MAX = 24 << 20
+# Seconds without new connections with frames after one has failed. The next one might fail in the same way.
+_FRAMES_PAUSE = 30.0
 
 _OPTIONS: Options = [
     ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
@@ -38,14 +42,17 @@ if tuple(map(int, grpc.__version__.split(".")[:2])) >= (1, 74):
 _OPTIONS += FIXED_WINDOW
 
 
-def _method(name: str, request: Any, response: Any, *, is_stream: bool = False) -> Method[Any, Any]:
-    return Method(f"/mainstay.v1.Kv/{name}", request.SerializeToString, response.FromString, is_stream)
+def _method(name: str, request: Any, response: Any, *, is_stream: bool = False, field: int = 0) -> Method[Any, Any]:
+    return Method(f"/mainstay.v1.Kv/{name}", request.SerializeToString, response.FromString, is_stream, field)
 
 
 FIND_PRIMARY: Method[kv.FindPrimaryRequest, kv.FindPrimaryResponse]
 FIND_PRIMARY = _method("FindPrimary", kv.FindPrimaryRequest, kv.FindPrimaryResponse)
-WRITE: Method[kv.WriteRequest, kv.WriteResponse] = _method("Write", kv.WriteRequest, kv.WriteResponse)
-GET: Method[kv.GetRequest, kv.GetResponse] = _method("Get", kv.GetRequest, kv.GetResponse)
+WRITE: Method[kv.WriteRequest, kv.WriteResponse]
+WRITE = _method("Write", kv.WriteRequest, kv.WriteResponse, field=kv.Request.WRITE_FIELD_NUMBER)
+GET: Method[kv.GetRequest, kv.GetResponse]
+GET = _method("Get", kv.GetRequest, kv.GetResponse, field=kv.Request.GET_FIELD_NUMBER)
+PIPELINE: Method[kv.Requests, kv.Replies] = _method("Pipeline", kv.Requests, kv.Replies)
 SCAN: Method[kv.ScanRequest, kv.ScanPage] = _method("Scan", kv.ScanRequest, kv.ScanPage, is_stream=True)
 WATCH: Method[kv.WatchRequest, kv.WatchEvent] = _method("Watch", kv.WatchRequest, kv.WatchEvent, is_stream=True)
 GRANT: Method[kv.GrantLeaseRequest, kv.Lease] = _method("GrantLease", kv.GrantLeaseRequest, kv.Lease)
@@ -67,13 +74,22 @@ class Node:
 
     def __init__(self, shell: Shell, endpoint: str, tls: Tls | None) -> None:
         self.endpoint = endpoint
+        host, _, port = endpoint.rpartition(":")
+        self.address = host.strip("[]"), int(port)
+        self.tls = tls
+        self.frames_paused_until = -math.inf
         self._shell = shell
-        self._tls = tls
         # The connection of each lane, and the certificates that it has.
         self._lanes: dict[int, tuple[Connection, grpc.ChannelCredentials | None]] = {}
 
+    def credentials(self) -> grpc.ChannelCredentials | None:
+        return self.tls._current() if self.tls else None
+
+    def pause_frames(self) -> None:
+        self.frames_paused_until = time.monotonic() + _FRAMES_PAUSE
+
     def connection(self) -> Connection:
-        lane, credentials = self._shell.lane(), self._tls._current() if self._tls else None
+        lane, credentials = self._shell.lane(), self.credentials()
         connection, used = self._lanes.get(lane, (None, None))
         if connection is None or connection.is_closed or used is not credentials:
             name: Options = [("grpc.ssl_target_name_override", NODE_NAME)] if credentials else []
@@ -92,8 +108,7 @@ class Node:
 
     async def requires_tls(self) -> bool:
         """Whether the node refuses this client because it has no TLS. gRPC hides the reason."""
-        if self._tls:
+        if self.tls:
             return False
-        host, _, port = self.endpoint.rpartition(":")
         preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-        return b"requires TLS" in await self._shell.exchange(host.strip("[]"), int(port), preface, 0.5)
+        return b"requires TLS" in await self._shell.exchange(*self.address, preface, 0.5)

@@ -7,8 +7,9 @@ from datetime import datetime
 
 from ._call import Attempt, Caller, Stream, Turns
 from ._errors import Error, NeverRetry, can_retry
-from ._node import GET, MESSAGE_BYTES_MAX, SCAN
+from ._node import GET, SCAN
 from ._values import Bytes, from_unix_us, prefix_end, to_bytes, to_integer
+from ._wire import MESSAGE_BYTES_MAX
 from ._write import Sessions
 from .generated.mainstay.v1 import kv_pb2 as kv
 

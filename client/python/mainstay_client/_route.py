@@ -25,6 +25,8 @@ from ._shell import Canceled, Metadata, NotSent, Shell, Signal
 from ._tls import Tls
 from .generated.mainstay.v1 import kv_pb2 as kv
 
+CLUSTER_HEADER = "mainstay-cluster"
+
 SILENCE = 0.1
 """Seconds without an answer after which a call checks whether another node has become the primary."""
 
@@ -40,7 +42,6 @@ _NAMED_MAX = 16
 _MEMBERS_MAX = 32
 # Time after which a client that makes calls asks its primary for the members again.
 _REFRESH_INTERVAL = 30.0
-_HEADER = "mainstay-cluster"
 _FORWARD = (("mainstay-forward", "1"),)
 # With these errors, a node is still the primary.
 _BUSY = {"OVERLOADED", "QUOTA_EXCEEDED", "DISK_FULL"}
@@ -236,7 +237,7 @@ class Route:
             self._changed.notify()
             return
         assert answer is not None
-        header = next((str(value) for name, value in await call.headers() if name == _HEADER), "")
+        header = next((str(value) for name, value in await call.headers() if name == CLUSTER_HEADER), "")
         before = self._all()
         with self._learning:
             known.problem = self._bind(known, header) or self._learn(known, answer, is_relay=forward)
@@ -285,7 +286,7 @@ class Route:
         self._set_members([node.endpoint, *answer.member_addrs])
         current = self._primary
         if current is None or term > self._term or (current.is_relay and not is_relay):
-            metadata = self._login + (((_HEADER, self._header),) if self._header else ())
+            metadata = self._login + (((CLUSTER_HEADER, self._header),) if self._header else ())
             self._term = term
             self._set_primary(Primary(node, term, metadata + (_FORWARD if is_relay else ()), is_relay))
         return None

@@ -16,6 +16,8 @@ from typing import Any, Generic, Protocol, TypeVar
 import grpc
 
 from . import _gevent
+from ._wire import Wire
+from .generated.mainstay.v1 import kv_pb2 as kv
 
 FINISH_TIMEOUT = 4.0
 """Seconds to wait for background tasks before the client closes, or before the process forks."""
@@ -23,6 +25,7 @@ FINISH_TIMEOUT = 4.0
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 Received = TypeVar("Received", covariant=True)
+Result = TypeVar("Result")
 
 Metadata = tuple[tuple[str, str], ...]
 Options = list[tuple[str, int | str]]
@@ -52,22 +55,28 @@ class Method(Generic[Request, Response]):
     encode: Callable[[Request], bytes]
     decode: Callable[[bytes], Response]
     is_stream: bool = False
+    field: int = 0
+    """The number of its field in the `Request` of a pipeline, if it has one."""
 
 
-class Call(Protocol[Received]):
-    """A call of gRPC. A stream is canceled when nothing refers to it any more."""
+class Pending(Protocol[Received]):
+    """A call, over gRPC or as a frame."""
 
     async def receive(self, deadline: float) -> Received | None:
-        """Returns the next response, or `None` after a stream. Raises `grpc.RpcError`, `Canceled` or `NotSent`.
+        """Returns a response, or `None` after a stream. Raises `grpc.RpcError`, `Broken`, `Canceled` or `NotSent`.
 
         The watchdog cancels the call at the deadline. A shell needs it only where that task may be unable to run.
         """
 
-    async def headers(self) -> Any:
-        """Returns the names and values of the response's headers, after `receive`."""
-
     def cancel(self) -> None:
         """Ends the call. That may close its connection."""
+
+
+class Call(Pending[Received], Protocol):
+    """A call of gRPC. A stream is canceled when nothing refers to it any more."""
+
+    async def headers(self) -> Any:
+        """Returns the names and values of the response's headers, after `receive`."""
 
 
 class Connection(Protocol):
@@ -82,6 +91,23 @@ class Connection(Protocol):
 
     async def close(self) -> None:
         """Cancels all calls."""
+
+
+class Pool(Protocol):
+    """The connections with frames to one node."""
+
+    is_closed: bool
+
+    def has_room(self) -> bool:
+        """Whether it can use another connection."""
+
+    def add(self, wire: Wire) -> None: ...
+
+    def call(self, method: Method[Request, Any], request: Request) -> Pending[kv.Reply] | None:
+        """Prepares a call if a connection is ready for it. Its `receive` must follow at once."""
+
+    def close_unused(self) -> bool:
+        """Closes the stale connections, or all idle ones if the pool is closed. Returns whether any are left."""
 
 
 class Waiter(Protocol):
@@ -142,6 +168,13 @@ class Shell(ABC):
 
     @abstractmethod
     def connect(self, target: str, credentials: grpc.ChannelCredentials | None, options: Options) -> Connection: ...
+
+    @abstractmethod
+    def pool(self) -> Pool: ...
+
+    @abstractmethod
+    async def run_blocking(self, function: Callable[[], Result]) -> Result | None:
+        """Calls a function that blocks its thread. Returns `None` if there is no thread for it."""
 
     @abstractmethod
     async def exchange(self, host: str, port: int, request: bytes, timeout: float) -> bytes:

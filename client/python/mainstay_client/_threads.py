@@ -33,6 +33,7 @@ from ._shell import (
     Work,
     keep_grpc_running,
 )
+from ._thread_frames import WirePool
 
 T = TypeVar("T")
 
@@ -87,6 +88,12 @@ class ThreadShell(Shell):
             raise _exiting()
         keep_grpc_running()
         return _Connection(self, channel)
+
+    def pool(self) -> WirePool:
+        return WirePool()
+
+    async def run_blocking(self, function: Callable[[], T]) -> T:
+        return function()
 
     async def exchange(self, host: str, port: int, request: bytes, timeout: float) -> bytes:
         try:

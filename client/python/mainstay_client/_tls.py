@@ -45,16 +45,21 @@ class Tls:
         if contents == self._contents:
             return
         # gRPC would only log what is wrong with the files, and then fail to connect.
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
-            context.load_verify_locations(cadata=contents[0].decode())
-            if len(contents) > 1:
-                context.load_cert_chain(self._paths[1], self._paths[2], password="")
+            self._context(contents[0])
         except ssl.SSLError as error:
             raise ValueError(f"cannot use {', '.join(map(str, self._paths))} for TLS: {error}") from None
         ca, cert, key = contents if len(contents) > 1 else (contents[0], None, None)
         self._credentials = grpc.ssl_channel_credentials(ca, key, cert)
         self._contents = contents
+
+    def _context(self, ca: bytes | None = None) -> ssl.SSLContext:
+        """Returns a new context each time, because gevent may have patched `ssl` since the last one."""
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.load_verify_locations(cadata=(ca or self._contents[0]).decode())
+        if len(self._paths) > 1:
+            context.load_cert_chain(self._paths[1], self._paths[2], password="")
+        return context
 
     def _current(self) -> grpc.ChannelCredentials:
         """Returns the same object until the files change."""

@@ -10,8 +10,9 @@ from typing import Literal
 from ._call import Attempt, Caller
 from ._errors import Indeterminate, NeverRetry, NotExecuted
 from ._lease import BaseLease
-from ._node import MESSAGE_BYTES_MAX, WRITE
+from ._node import WRITE
 from ._values import Bytes, Seconds, from_unix_us, prefix_end, to_bytes, to_integer, to_ttl_ms
+from ._wire import MESSAGE_BYTES_MAX
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 Ack = Literal["local", "committed", "replicated", "archived"]

@@ -1,12 +1,15 @@
 """TLS, tokens, and the variables of the command line."""
 
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from conftest import Connect
+from line import Line, until_frames
 from nodes import TIMEOUT, Cluster, Node, mainstay, until
+from programs import Programs
 
 from mainstay_client import Client, NeverRetry, NotExecuted, Tls
 
@@ -87,6 +90,65 @@ def test_a_client_follows_its_certificate_files(
             Tls(certs / "ca.crt", tmp_path / "own.crt")
         shutil.copy(certs / "alice.key", tmp_path / "own.key")
         until(lambda: may_write(db, "secret"))
+
+
+def test_frames_follow_the_certificate_files(
+    connect: Connect, node: Node, certs: Path, token: str, tmp_path: Path
+) -> None:
+    def become(user: str) -> None:
+        for ending in ("crt", "key"):
+            shutil.copy(certs / f"{user}.{ending}", tmp_path / f"own.{ending}")
+
+    become("app")
+    with (
+        Line(node.endpoint, 1e9) as line,
+        connect(line.endpoint, tls=Tls(certs / "ca.crt", tmp_path / "own.crt")) as db,
+    ):
+        until_frames(db, line)
+        assert not may_write(db, "secret")
+        become("alice")
+        until(lambda: may_write(db, "secret"))
+        until_frames(db, line)
+        value = os.urandom(8 << 20)
+        db.put("secret", value)
+        assert [entry.value == value for entry in db.get_many(["secret"])] == [True]
+
+
+def test_frames_have_the_rights_of_their_token_until_it_is_revoked(connect: Connect, node: Node, certs: Path) -> None:
+    admin = ["--endpoints", node.endpoint, "--tls-cert", certs / "alice.crt", "--timeout", f"{TIMEOUT}s"]
+    mainstay("user", "create", "guest", "--role", "read-write", "--prefix", "app/", *admin)
+    token = mainstay("user", "token", "guest", *admin)
+    with Line(node.endpoint, 1e9) as line, connect(line.endpoint, tls=Tls(certs / "ca.crt"), token=token) as db:
+        until_frames(db, line)
+        assert [may_write(db, "app/1"), may_write(db, "secret")] == [True, False]
+        mainstay("user", "delete", "guest", *admin)
+        with pytest.raises(NeverRetry) as error:
+            db.get("app/1")
+        assert error.value.code == "UNAUTHENTICATED"
+
+
+GEVENT = """
+import sys
+from mainstay_client import Client, Tls
+tls = Tls(cert=sys.argv[2])
+from gevent import monkey
+monkey.patch_all()
+db = Client(sys.argv[1], tls=tls, timeout=120)
+while not db.get(sys.argv[1]):
+    pass
+value = bytes(range(256)) * 40_000
+db.put("large", value)
+assert db.get("large").value == value
+"""
+
+
+def test_frames_work_with_tls_under_gevent(node: Node, certs: Path, shared: Cluster) -> None:
+    with Line(node.endpoint, 1e9) as line, Programs(shared) as programs:
+        program = programs.start("-W", "ignore", "-c", GEVENT, line.endpoint, str(certs / "alice.crt"))
+        until(lambda: any(link.bytes_sent > 20_000 for link in line.framed()))
+        with Client(node.endpoint, tls=Tls(cert=certs / "alice.crt"), timeout=TIMEOUT) as db:
+            db.put(line.endpoint, "")
+        program.finish()
 
 
 def test_wrong_settings_fail_at_once_and_say_what_to_change(
