@@ -44,7 +44,7 @@ class SharedWire:
     def call(self, method: Method[Request, Any], request: Request) -> "_Call | None":
         if self._wire is None or self._wire.is_stale:
             return None
-        return _Call(self, method.field, method.encode(request))
+        return _Call(self, method.field, method.parts(request))
 
     async def exchange(self, call: "_Call") -> kv.Reply:
         number = next(self._numbers)
@@ -97,7 +97,7 @@ class SharedWire:
         size = 0
         for number, call in list(self._queue.items()):
             # A large request gets a frame of its own, so that no frame exceeds the limit for messages.
-            size += len(call.content)
+            size += sum(map(len, call.content))
             if parts and size > _FRAME_BYTES:
                 break
             del self._queue[number]
@@ -133,7 +133,7 @@ class SharedWire:
 
 
 class _Call:
-    def __init__(self, shared: SharedWire, field: int, content: bytes) -> None:
+    def __init__(self, shared: SharedWire, field: int, content: list[bytes]) -> None:
         self._shared, self.field, self.content = shared, field, content
         # An error is a result, too. Otherwise, asyncio would log it as forgotten if the task is canceled meanwhile.
         self.outcome: asyncio.Future[kv.Reply | Exception] = shared.loop.create_future()

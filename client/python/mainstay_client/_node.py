@@ -48,8 +48,8 @@ def _method(name: str, request: Any, response: Any, *, is_stream: bool = False, 
 
 FIND_PRIMARY: Method[kv.FindPrimaryRequest, kv.FindPrimaryResponse]
 FIND_PRIMARY = _method("FindPrimary", kv.FindPrimaryRequest, kv.FindPrimaryResponse)
-WRITE: Method[kv.WriteRequest, kv.WriteResponse]
-WRITE = _method("Write", kv.WriteRequest, kv.WriteResponse, field=kv.Request.WRITE_FIELD_NUMBER)
+WRITE: Method[list[bytes], kv.WriteResponse]
+WRITE = Method("/mainstay.v1.Kv/Write", b"".join, kv.WriteResponse.FromString, field=kv.Request.WRITE_FIELD_NUMBER)
 GET: Method[kv.GetRequest, kv.GetResponse]
 GET = _method("Get", kv.GetRequest, kv.GetResponse, field=kv.Request.GET_FIELD_NUMBER)
 PIPELINE: Method[kv.Requests, kv.Replies] = _method("Pipeline", kv.Requests, kv.Replies)

@@ -58,6 +58,10 @@ class Method(Generic[Request, Response]):
     field: int = 0
     """The number of its field in the `Request` of a pipeline, if it has one."""
 
+    def parts(self, request: Request) -> list[bytes]:
+        """Encodes a request, unless it is a list of encoded parts."""
+        return request if isinstance(request, list) else [self.encode(request)]
+
 
 class Pending(Protocol[Received]):
     """A call, over gRPC or as a frame."""

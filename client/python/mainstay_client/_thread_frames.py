@@ -41,7 +41,7 @@ class WirePool:
             except IndexError:
                 break
             if _is_usable(wire):
-                return _Call(self, wire, method.field, method.encode(request))
+                return _Call(self, wire, method.field, method.parts(request))
             self.discard(wire)
         return None
 
@@ -74,7 +74,7 @@ def _is_usable(wire: Wire) -> bool:
 
 
 class _Call:
-    def __init__(self, pool: WirePool, wire: Wire, field: int, content: bytes) -> None:
+    def __init__(self, pool: WirePool, wire: Wire, field: int, content: list[bytes]) -> None:
         self._pool, self._wire, self._field, self._content = pool, wire, field, content
         self._is_canceled = False
 

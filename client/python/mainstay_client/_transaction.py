@@ -58,8 +58,9 @@ class Run:
 
     def add(self, write: Write) -> None:
         self.view.check_running()
-        self._conditions += write._request.conditions
-        for operation in write._request.operations:
+        request = kv.WriteRequest.FromString(b"".join(write._encode()))
+        self._conditions += request.conditions
+        for operation in request.operations:
             self._overlay.add(operation)
 
     def to_write(self) -> tuple[Write, int]:

@@ -21,7 +21,7 @@ def to_bytes(data: Bytes, what: str) -> bytes:
     if isinstance(data, str):
         return data.encode()
     # `bytes(5)` would be five zeros.
-    if not isinstance(data, bytes | bytearray | memoryview):
+    if not isinstance(data, (bytes, bytearray, memoryview)):
         raise TypeError(f"the {what} must be str or bytes, not {type(data).__name__}")
     return bytes(data)
 

@@ -3,7 +3,6 @@
 A primary that is paused or cut off gives no error. Without this, its calls would wait until their timeout.
 """
 
-import contextlib
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -42,9 +41,11 @@ class Watchdog:
         self._waits.discard(wait)
 
     def _start(self) -> None:
-        # While the interpreter exits, a call still has its deadline.
-        with contextlib.suppress(NeverRetry):
+        try:
             self._shell.spawn("watchdog", self._task_key, self._run)
+        except NeverRetry:
+            # While the interpreter exits, a call still has its deadline.
+            return
 
     async def _run(self) -> None:
         while self._waits or (self._was_used and not self._route.is_closed):

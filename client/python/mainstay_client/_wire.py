@@ -38,7 +38,7 @@ def _broken(error: OSError) -> Exception:
     return error if error.errno is None else Broken(error)
 
 
-def _field_head(field: int, length: int) -> bytes:
+def field_head(field: int, length: int) -> bytes:
     """Returns what precedes the content of a field in protobuf."""
     head = [field << 3 | 2]
     while length > 0x7F:
@@ -49,15 +49,16 @@ def _field_head(field: int, length: int) -> bytes:
 
 def _text_field(field: int, text: str) -> bytes:
     content = text.encode()
-    return _field_head(field, len(content)) + content
+    return field_head(field, len(content)) + content
 
 
-def request_parts(number: int, deadline: float, field: int, content: bytes) -> tuple[bytes, bytes]:
+def request_parts(number: int, deadline: float, field: int, content: list[bytes]) -> list[bytes]:
     """Encodes `Requests` with one `Request`, which has `content` in a field. Protobuf would copy the content."""
     # 0 would mean the node's default.
     timeout_ms = max(math.ceil((deadline - time.monotonic()) * 1000), 1)
-    head = kv.Request(number=number, timeout_ms=timeout_ms).SerializeToString() + _field_head(field, len(content))
-    return _field_head(1, len(head) + len(content)) + head, content
+    size = sum(map(len, content))
+    head = kv.Request(number=number, timeout_ms=timeout_ms).SerializeToString() + field_head(field, size)
+    return [field_head(kv.Requests.REQUESTS_FIELD_NUMBER, len(head) + size), head, *content]
 
 
 class Wire:

@@ -2,7 +2,7 @@
 
 import secrets
 from collections.abc import Awaitable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
@@ -12,7 +12,7 @@ from ._errors import Indeterminate, NeverRetry, NotExecuted
 from ._lease import BaseLease
 from ._node import WRITE
 from ._values import Bytes, Seconds, from_unix_us, prefix_end, to_bytes, to_integer, to_ttl_ms
-from ._wire import MESSAGE_BYTES_MAX
+from ._wire import MESSAGE_BYTES_MAX, field_head
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 Ack = Literal["local", "committed", "replicated", "archived"]
@@ -24,6 +24,11 @@ _ACKS = {
     "replicated": kv.ACK_COMMITTED,
     "archived": kv.ACK_ARCHIVED,
 }
+# Upper bound for the fields of a write other than its conditions and operations.
+_OPTIONS_BYTES = 32
+# Size from which a value bypasses the protobuf library, which would copy it several times.
+_LARGE_BYTES = 8 << 10
+_SETTLED = nullcontext(False)
 
 
 class Condition:
@@ -57,14 +62,19 @@ class Write:
     """Operations that `Client.write` executes atomically. Each method adds to this write, and returns it."""
 
     def __init__(self) -> None:
+        # The start of the request, encoded, and its rest. In protobuf, messages that follow each other are merged.
+        self._encoded: list[bytes] = []
         self._request = kv.WriteRequest()
+
+    def _encode(self) -> list[bytes]:
+        return [*self._encoded, self._request.SerializeToString()]
 
     def put(self, key: Bytes, value: Bytes, *, ttl: Seconds | None = None, lease: BaseLease | None = None) -> "Write":
         """Sets a key. It expires `ttl` seconds after the commit, or when `lease` ends.
 
         If the lease has already ended, the write raises `NeverRetry` with the code `LEASE_GONE`.
         """
-        put = kv.Put(key=to_bytes(key, "key"), value=to_bytes(value, "value"))
+        put, value = kv.Put(key=to_bytes(key, "key")), to_bytes(value, "value")
         if ttl is not None:
             put.ttl_ms = to_ttl_ms(ttl)
         if lease is not None:
@@ -73,7 +83,15 @@ class Write:
             if ttl is not None:
                 raise ValueError("a key cannot have both a ttl and a lease")
             put.lease = lease.id
-        self._request.operations.add(put=put)
+        if len(value) < _LARGE_BYTES:
+            put.value = value
+            self._request.operations.add(put=put)
+            return self
+        head = put.SerializeToString() + field_head(kv.Put.VALUE_FIELD_NUMBER, len(value))
+        for field in (kv.Operation.PUT_FIELD_NUMBER, kv.WriteRequest.OPERATIONS_FIELD_NUMBER):
+            head = field_head(field, len(head) + len(value)) + head
+        self._encoded += self._request.SerializeToString(), head, value
+        self._request.Clear()
         return self
 
     def delete(self, key: Bytes) -> "Write":
@@ -133,30 +151,29 @@ class Sessions:
         # Each unknown outcome gets a new mark. Reads wait while it is not the one that a read has settled.
         self._unknown = self._settled = object()
 
-    @contextmanager
-    def writing(self) -> Iterator[tuple[int, int]]:
-        """Yields a session and its next sequence number."""
+    def take(self) -> tuple[int, int]:
+        """Returns a session and its next sequence number."""
         try:
             session, last = self._idle.pop()
         except IndexError:
             # Not from `random`: programs seed it, and their workers would then get each other's results.
             session, last = secrets.randbits(64) or 1, secrets.randbits(48)
-        try:
-            yield session, last + 1
-        except (NotExecuted, NeverRetry):
-            raise
-        except BaseException:
-            # Ctrl-C and the cancellation of a task also leave the outcome unknown.
-            self._unknown = object()
-            raise
-        finally:
-            self._idle.append((session, last + 1))
+        return session, last + 1
 
-    @contextmanager
-    def settling(self) -> Iterator[bool]:
+    def give_back(self, session: tuple[int, int]) -> None:
+        self._idle.append(session)
+
+    def note_unknown(self) -> None:
+        self._unknown = object()
+
+    def settling(self) -> AbstractContextManager[bool]:
         """Yields whether a read must wait for writes with an unknown outcome. They could otherwise appear after it."""
         unknown = self._unknown
-        yield unknown is not self._settled
+        return _SETTLED if unknown is self._settled else self._settle(unknown)
+
+    @contextmanager
+    def _settle(self, unknown: object) -> Iterator[bool]:
+        yield True
         self._settled = unknown
 
 
@@ -172,27 +189,32 @@ async def execute(
     if not isinstance(write, Write):
         raise TypeError(f"expected a Write such as Write().put(key, value), not {type(write).__name__}")
     check_ack(ack)
-    # A copy, because other threads may send the same write.
-    request = kv.WriteRequest(ack=_ACKS[ack], replicated=ack == "replicated")
-    request.MergeFrom(write._request)
-    # The session and the number of attempts need some bytes, too.
-    if (size := request.ByteSize() + 32) > MESSAGE_BYTES_MAX:
+    # Other threads may send the same write, so the other fields follow in a message of their own.
+    operations, options = write._encode(), kv.WriteRequest()
+    options.ack, options.replicated = _ACKS[ack], ack == "replicated"
+    if (size := sum(map(len, operations)) + _OPTIONS_BYTES) > MESSAGE_BYTES_MAX:
         text = f"the write has {size} bytes, but the limit is {MESSAGE_BYTES_MAX}; split it into smaller writes"
         raise NeverRetry(text, "LIMIT")
 
     def send(attempt: Attempt) -> Awaitable[kv.WriteResponse]:
         attempt.check_timeline(timeline)
-        request.unanswered = attempt.unanswered
-        return attempt.send(WRITE, request)
+        options.unanswered = attempt.unanswered
+        return attempt.send(WRITE, [*operations, options.SerializeToString()])
 
-    with sessions.writing() as (request.session, request.sequence):
-        try:
-            done = await caller.at_primary(deadline, send, writes=True)
-        except Indeterminate as error:
-            if error.code != "TIMEOUT" or ack not in ("replicated", "archived"):
-                raise
+    options.session, options.sequence = session = sessions.take()
+    try:
+        done = await caller.at_primary(deadline, send, writes=True)
+    except (NotExecuted, NeverRetry):
+        raise
+    except BaseException as error:
+        # Ctrl-C and the cancellation of a task also leave the outcome unknown.
+        sessions.note_unknown()
+        if isinstance(error, Indeterminate) and error.code == "TIMEOUT" and ack in ("replicated", "archived"):
             note = f"the write may be committed, but not {ack} yet; `mainstay status` shows what is behind"
             raise Indeterminate(f"{error}; {note}", error.code) from None
+        raise
+    finally:
+        sessions.give_back(session)
     time = from_unix_us(done.commit_ts_us)
     return Written(done.lsn, done.epoch, done.level, done.degraded, time, tuple(done.incremented))
 

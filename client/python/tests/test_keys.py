@@ -73,6 +73,22 @@ def test_a_key_expires(db: Client) -> None:
     until(lambda: db.get("short") is None)
 
 
+def test_large_values_keep_their_place_and_their_options_in_a_write(db: Client) -> None:
+    large = bytes(100_000)
+    with db.lease(3600) as lease:
+        write = Write().condition(Condition.absent("a")).put("a", "1").put("a", large, ttl=3600).put("b", large)
+        write.delete("b").put("c", large, lease=lease).put("d", large).put("d", "2").condition(Condition.absent("b"))
+        db.write(write)
+        found = [(entry.key, entry.value, bool(entry.expires_at)) for entry in db.get_many(["a", "b", "d"])]
+        assert found == [(b"a", large, True), (b"d", b"2", False)]
+        assert db.get("c")
+        with pytest.raises(ConditionFailed):
+            db.write(write)
+    assert db.get("c") is None
+    db.transaction(lambda tx: tx.put("e", large))
+    assert [entry.value for entry in db.get_many(["e"])] == [large]
+
+
 def test_the_largest_keys_and_values_work(db: Client) -> None:
     key, value = b"\xfe" * 65535, bytes(range(256)) * (1 << 16)
     with db.watch() as changes:
