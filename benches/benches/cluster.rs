@@ -1,10 +1,7 @@
-//! Compares a cluster with etcd and Redis, if they are installed. Then measures puts, gets and scans on one node, and on
-//! three nodes in each mode, and transactions on one key. The nodes are real processes on this machine.
+//! Measures puts, gets and scans on one node, and on three nodes in each mode, and transactions on one key. The nodes are real
+//! processes on this machine.
 //!
-//! `cargo bench -p mainstay-benches --bench cluster -- [peers|counts|modes|hot-key] [--quick] [--json FILE] [--against BINARY]`
-//!
-//! With `--against`, the part `peers` compares this build of the server with another one instead of etcd. The part `counts` prints
-//! the allocations and system calls for an operation under the same loads, which vary much less than times.
+//! `cargo bench -p mainstay-benches --bench cluster -- [modes|hot-key] [--quick] [--json FILE]`
 //!
 //! Two parts run only if they are named. `day [--gib N] [--keep DIR]` runs a mixed load on real data, through a backup and failures.
 //! With `--keep`, the next run reuses the imported data. `cold-gets` reads from a slow disk.
@@ -12,16 +9,15 @@
 #![expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
 
 use std::path::PathBuf;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use hdrhistogram::Histogram;
-use mainstay_benches::compare::{Comparison, key, value};
 use mainstay_benches::day::{Day, cold_gets};
-use mainstay_benches::{Nodes, binary, counts, figure, load};
+use mainstay_benches::load::{key, value};
+use mainstay_benches::{Nodes, binary, figure, load};
 use mainstay_client::{Client, Condition, Scan, Write};
 
 #[derive(Clone)]
@@ -39,20 +35,18 @@ fn main() -> anyhow::Result<()> {
     let mut args = std::env::args().skip(1);
     let mut plan =
         Plan { seconds: Duration::from_secs(5), keys: 50_000, rounds: 3, json: None, binary: binary()?, part: None };
-    let (mut against, mut turns) = (None, 11);
     let (mut gib, mut keep) = (1.0, None);
     while let Some(arg) = args.next() {
         match arg.as_str() {
-            "--quick" => (plan.seconds, plan.keys, plan.rounds, turns) = (Duration::from_secs(2), 10_000, 1, 1),
-            "--against" => against = Some(args.next().context("--against needs a binary")?.into()),
+            "--quick" => (plan.seconds, plan.keys, plan.rounds) = (Duration::from_secs(2), 10_000, 1),
             "--json" => plan.json = Some(args.next().context("--json needs a file")?.into()),
             "--gib" => gib = args.next().and_then(|n| n.parse().ok()).context("--gib needs a number")?,
             "--keep" => keep = Some(args.next().context("--keep needs a directory")?.into()),
-            "peers" | "counts" | "modes" | "hot-key" | "day" | "cold-gets" => plan.part = Some(arg),
+            "modes" | "hot-key" | "day" | "cold-gets" => plan.part = Some(arg),
             // Cargo passes this to every benchmark.
             "--bench" => {}
             other => anyhow::bail!(
-                "unknown argument {other}; use peers, counts, modes, hot-key, day, cold-gets, --quick, --json, --against, --gib or --keep"
+                "unknown argument {other}; use modes, hot-key, day, cold-gets, --quick, --json, --gib or --keep"
             ),
         }
     }
@@ -66,17 +60,6 @@ fn main() -> anyhow::Result<()> {
         _ => {}
     }
     let runs = |part| plan.part.as_deref().is_none_or(|only| only == part);
-    let comparison = Comparison { binary: plan.binary.clone(), against, rounds: turns, json: plan.json.clone() };
-    if counts::is_counted() {
-        return runtime.block_on(comparison.count());
-    }
-    if runs("peers") {
-        runtime.block_on(comparison.run())?;
-    }
-    if runs("counts") {
-        let mut again = Command::new(std::env::current_exe()?);
-        counts::run_counted(again.args(std::env::args().skip(1)).env("BENCH_BINARY", &plan.binary))?;
-    }
     if runs("hot-key") {
         runtime.block_on(hot_key(&plan))?;
     }
@@ -186,7 +169,7 @@ async fn one(
     next: Arc<AtomicU64>,
 ) -> anyhow::Result<Histogram<u64>> {
     let mut latencies = Histogram::new(3)?;
-    let value = value(1024);
+    let value = value(0, 1024);
     while start.elapsed() < seconds {
         let i = next.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys;
         let before = Instant::now();

@@ -1,10 +1,10 @@
 //! Starts nodes for the benchmarks and prints the results.
 
-pub mod compare;
 pub mod counts;
 pub mod day;
 pub mod load;
 pub mod peers;
+pub mod speed;
 pub mod usage;
 
 use std::io::{Read, Write};
@@ -104,21 +104,11 @@ impl Nodes {
     /// # Errors
     /// A node has ended.
     pub fn usage(&self) -> anyhow::Result<Usage> {
-        Usage::of(self.processes())
+        Usage::with_children(&self.processes())
     }
 
     fn processes(&self) -> Vec<u32> {
         self.children.iter().filter_map(|child| child.lock().1.as_ref().map(NodeProcess::id)).collect()
-    }
-
-    /// Returns how often a node has synced its log, on average. `None` for other systems.
-    ///
-    /// # Errors
-    /// A node does not answer.
-    pub fn syncs(&self) -> anyhow::Result<Option<f64>> {
-        let count = |addr: &String| metric(addr, "mainstay_sync_duration_seconds_count");
-        let sum = self.http.iter().map(count).sum::<anyhow::Result<f64>>()?;
-        Ok((!self.http.is_empty()).then(|| sum / self.http.len() as f64))
     }
 
     /// Sends a signal to all nodes.

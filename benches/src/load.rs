@@ -1,4 +1,4 @@
-//! What the benchmarks of watches and of the etcd API share: their arguments, a closed-loop load, and medians.
+//! What several benchmarks share: their arguments, keys and values, a closed-loop load, and medians.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -119,6 +119,20 @@ where
         }
     };
     (0..TASKS).map(task).collect::<JoinSet<_>>().join_all().await.into_iter().collect()
+}
+
+/// Returns the key with this number. It has 16 bytes.
+#[must_use]
+pub fn key(number: u64) -> Vec<u8> {
+    format!("key-{number:012}").into_bytes()
+}
+
+/// Returns a value that cannot be compressed.
+#[must_use]
+pub fn random_value(bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    fastrand::fill(&mut value);
+    value
 }
 
 /// Returns a value that differs for each number. Half of it can be compressed.

@@ -5,16 +5,19 @@
 mod etcd;
 
 use std::process::Command;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
 use crate::{Nodes, free_addr};
 pub use etcd::Etcd;
+
+const WAIT_FOR_ONE_REPLICA: &[u8] = b"*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n";
 
 /// A client of a key-value store. Clones share its connection.
 pub trait Store: Clone + Send + Sync + 'static {
@@ -47,34 +50,49 @@ fn start(nodes: &mut Nodes, command: Command, endpoint: String) -> anyhow::Resul
 #[derive(Clone, Debug)]
 pub struct Redis(Arc<Connection>);
 
-type Waiting = (Vec<u8>, oneshot::Sender<()>);
-
 #[derive(Debug)]
 struct Connection {
-    waiting: Mutex<Vec<Waiting>>,
+    waiting: Mutex<Waiting>,
     stream: tokio::sync::Mutex<BufReader<TcpStream>>,
 }
 
-fn command(words: &[&[u8]]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", words.len()).into_bytes();
+/// Commands that are not sent yet.
+#[derive(Debug, Default)]
+struct Waiting {
+    commands: Vec<u8>,
+    /// One for each command.
+    callers: Vec<oneshot::Sender<()>>,
+}
+
+fn append_command(words: &[&[u8]], out: &mut Vec<u8>) {
+    out.reserve(words.iter().map(|word| word.len() + 16).sum::<usize>() + 64);
+    // Writing to memory cannot fail.
+    let _ = std::io::Write::write_fmt(out, format_args!("*{}\r\n", words.len()));
     for word in words {
-        out.extend_from_slice(format!("${}\r\n", word.len()).as_bytes());
+        let _ = std::io::Write::write_fmt(out, format_args!("${}\r\n", word.len()));
         out.extend_from_slice(word);
         out.extend_from_slice(b"\r\n");
     }
-    out
 }
 
-/// Reads a reply that is not an array. Fails if it is an error or a missing value.
+/// Reads a reply. Fails if it is an error, or if a value is missing.
 async fn reply(stream: &mut BufReader<TcpStream>) -> anyhow::Result<()> {
     let mut line = String::new();
-    stream.read_line(&mut line).await?;
-    if let Some(len) = line.strip_prefix('$') {
-        let len: i64 = len.trim().parse()?;
-        let mut value = vec![0; usize::try_from(len + 2).context("the key is missing")?];
-        stream.read_exact(&mut value).await?;
+    let mut items_left = 1;
+    while items_left > 0 {
+        items_left -= 1;
+        line.clear();
+        stream.read_line(&mut line).await?;
+        match line.trim().split_at_checked(1) {
+            Some(("+" | ":", _)) => {}
+            Some(("*", count)) => items_left += count.parse::<usize>()?,
+            Some(("$", length)) => {
+                let mut value = vec![0; length.parse::<usize>().context("the key is missing")? + 2];
+                stream.read_exact(&mut value).await?;
+            }
+            _ => bail!("Redis says {line:?}"),
+        }
     }
-    ensure!(line.starts_with(['+', ':', '$']), "Redis says {line:?}");
     Ok(())
 }
 
@@ -93,6 +111,8 @@ impl Redis {
             let mut command = Command::new("redis-server");
             command.args(["--bind", host, "--port", port, "--dir"]).arg(nodes.data(node));
             command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always"]);
+            // Replicas connect at once, and one that is behind on large values keeps its connection.
+            command.args(["--repl-diskless-sync-delay", "0", "--client-output-buffer-limit", "replica 0 0 0"]);
             if own != addr {
                 command.arg("--replicaof").args(addr.split(':'));
             }
@@ -124,36 +144,44 @@ impl Redis {
     }
 
     /// Sends a command together with those of other tasks, and with `WAIT` if they write.
-    async fn call(&self, command: Vec<u8>, writes: bool) -> anyhow::Result<()> {
-        let Connection { waiting, stream } = &*self.0;
+    async fn call(&self, words: &[&[u8]], writes: bool) -> anyhow::Result<()> {
         let (done, mut is_done) = oneshot::channel();
-        waiting.lock().unwrap_or_else(PoisonError::into_inner).push((command, done));
-        let mut stream = stream.lock().await;
+        {
+            let mut waiting = self.0.waiting.lock();
+            append_command(words, &mut waiting.commands);
+            waiting.callers.push(done);
+        }
+        let mut stream = self.0.stream.lock().await;
         if is_done.try_recv().is_ok() {
             return Ok(());
         }
-        let all = std::mem::take(&mut *waiting.lock().unwrap_or_else(PoisonError::into_inner));
-        let mut out = all.iter().map(|(command, _)| command.as_slice()).collect::<Vec<_>>().concat();
+        let Waiting { mut commands, callers } = std::mem::take(&mut *self.0.waiting.lock());
         if writes {
-            out.extend(self::command(&[b"WAIT", b"1", b"0"]));
+            commands.extend_from_slice(WAIT_FOR_ONE_REPLICA);
         }
-        stream.write_all(&out).await?;
-        for _ in 0..all.len() + usize::from(writes) {
+        stream.write_all(&commands).await?;
+        for _ in 0..callers.len() + usize::from(writes) {
             reply(&mut stream).await?;
         }
-        for (_, done) in all {
+        for done in callers {
             let _ = done.send(());
         }
         Ok(())
+    }
+
+    /// Reads keys that must exist, with one command.
+    pub(crate) async fn get_many(&self, keys: &[Vec<u8>]) -> anyhow::Result<()> {
+        let words = Vec::from_iter(std::iter::once(&b"MGET"[..]).chain(keys.iter().map(Vec::as_slice)));
+        self.call(&words, false).await
     }
 }
 
 impl Store for Redis {
     async fn put(&self, key: Vec<u8>, value: Vec<u8>) -> anyhow::Result<()> {
-        self.call(command(&[b"SET", &key, &value]), true).await
+        self.call(&[b"SET", &key, &value], true).await
     }
 
     async fn get(&self, key: Vec<u8>) -> anyhow::Result<()> {
-        self.call(command(&[b"GET", &key]), false).await
+        self.call(&[b"GET", &key], false).await
     }
 }

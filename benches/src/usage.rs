@@ -37,6 +37,22 @@ impl Usage {
         Ok(Self(threads))
     }
 
+    /// Like [`Self::of`], with the children of the processes. Redis rewrites its log in a child.
+    ///
+    /// # Errors
+    /// A process has ended, or this is not Linux.
+    #[expect(clippy::disallowed_methods, reason = "these are not the files of a store")]
+    pub fn with_children(processes: &[u32]) -> anyhow::Result<Self> {
+        let Self(mut threads) = Self::of(processes.iter().copied())?;
+        for process in std::fs::read_dir("/proc")? {
+            let process = process?;
+            if parent(&process.path()).is_some_and(|parent| processes.contains(&parent)) {
+                threads.extend(cost(&process.path()).map(|cost| (process.file_name(), cost)));
+            }
+        }
+        Ok(Self(threads))
+    }
+
     /// Returns the cost since an earlier reading. A thread that has ended in between is missing from it.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Cost {
@@ -48,6 +64,12 @@ impl Usage {
             }
         })
     }
+}
+
+/// Returns `None` if this is no process, or if it has just ended.
+fn parent(process: &Path) -> Option<u32> {
+    let status = std::fs::read_to_string(process.join("status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
 }
 
 /// Returns `None` if the thread has just ended.

@@ -12,6 +12,9 @@ use tonic::transport::{Channel, Endpoint};
 use super::{Store, start};
 use crate::{Nodes, free_addrs};
 
+/// The default of 2 GiB is too little for the old versions of large values.
+const QUOTA: &str = "--quota-backend-bytes=8589934592";
+
 /// A client of etcd.
 #[derive(Clone, Debug)]
 pub struct Etcd(pub Channel);
@@ -23,7 +26,7 @@ impl Etcd {
     /// The nodes do not start.
     pub async fn start() -> anyhow::Result<Option<(Nodes, String)>> {
         let mut nodes = Nodes::none()?;
-        if Self::spawn(&mut nodes, &[])?.is_none() {
+        if Self::spawn(&mut nodes, &[QUOTA])?.is_none() {
             return Ok(None);
         }
         let primary = Self::primary(&nodes.endpoints).await?;
@@ -71,6 +74,13 @@ impl Etcd {
     /// The address is invalid.
     pub fn connect(url: &str) -> anyhow::Result<Self> {
         Ok(Self(Endpoint::from_shared(url.to_owned())?.tcp_nodelay(true).connect_lazy()))
+    }
+
+    /// Reads a range of keys in one request. Returns their number.
+    pub(crate) async fn scan(&self, start: Vec<u8>, end: Vec<u8>) -> anyhow::Result<usize> {
+        let range = RangeRequest { key: start.into(), range_end: end.into(), ..RangeRequest::default() };
+        let mut kv = KvClient::new(self.0.clone()).max_decoding_message_size(usize::MAX);
+        Ok(kv.range(range).await?.into_inner().kvs.len())
     }
 }
 

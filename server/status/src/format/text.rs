@@ -1,7 +1,9 @@
 //! Bytes as text: hexadecimal, base64, and text without control characters. Every form is lossless.
 
+use std::sync::LazyLock;
+
 use base64::Engine as _;
-use base64::engine::general_purpose::{GeneralPurpose, PAD};
+use base64::engine::general_purpose::PAD;
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
@@ -34,12 +36,31 @@ impl Serialize for JsonBytes<'_> {
 }
 
 /// Accepts unused bits in the last letter, as most other decoders do.
-const BASE64: GeneralPurpose =
-    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
+static BASE64: LazyLock<Base64Engine> = LazyLock::new(|| {
+    let config = PAD.with_decode_allow_trailing_bits(true);
+    cfg_select! {
+        any(target_arch = "x86_64", target_arch = "aarch64") => Base64Engine::standard(config),
+        _ => Base64Engine::new(&base64::alphabet::STANDARD, config),
+    }
+});
+
+/// The library has vector instructions for two kinds of processors.
+type Base64Engine = cfg_select! {
+    any(target_arch = "x86_64", target_arch = "aarch64") => base64::engine::Simd,
+    _ => base64::engine::GeneralPurpose,
+};
 
 /// Encodes bytes as standard base64 with padding.
 pub fn base64(bytes: &[u8]) -> String {
     BASE64.encode(bytes)
+}
+
+/// Appends bytes as standard base64 with padding.
+pub fn append_base64(bytes: &[u8], out: &mut Vec<u8>) {
+    let start = out.len();
+    out.resize(start + bytes.len().div_ceil(3) * 4, 0);
+    // Only a lack of room makes this fail.
+    let _ = BASE64.encode_slice(bytes, &mut out[start..]);
 }
 
 /// Decodes standard base64, which must be padded. Returns `None` if the text is invalid.
