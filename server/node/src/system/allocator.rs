@@ -4,23 +4,21 @@
 //! MiB and seven threads then uses up to 181 MiB, but only 94 MiB with these settings. mimalloc (219 MiB) and jemalloc
 //! (159 MiB) use more.
 //!
-//! Commands such as `restore` have no memory limit and end soon. They keep freed buffers, because mapping each one again
-//! costs a page fault for every 4 KiB.
+//! Freed buffers of large values stay for the next ones, because mapping each one again costs a page fault for every 4 KiB.
+//! `shell/allocator.rs` decides when a node returns them.
 
 /// Applies the settings that the environment does not override. Call it before the first thread is started.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "calls into C: see inside")]
 pub fn limit_retained_memory() {
-    // The arguments are not parsed yet. A command that is mistaken for a node is only slower.
-    let is_node = std::env::args_os().any(|arg| arg == "server");
-    // 128 KiB is glibc's initial value. Setting it explicitly prevents glibc from raising it.
-    let threshold = if is_node { 128 << 10 } else { 4 << 20 };
-    // A second arena costs little memory and halves the contention for the first.
     let settings = [
+        // A second arena costs little memory and halves the contention for the first.
         ("MALLOC_ARENA_MAX", "glibc.malloc.arena_max", libc::M_ARENA_MAX, 2),
-        ("MALLOC_MMAP_THRESHOLD_", "glibc.malloc.mmap_threshold", libc::M_MMAP_THRESHOLD, threshold),
-        ("MALLOC_TRIM_THRESHOLD_", "glibc.malloc.trim_threshold", libc::M_TRIM_THRESHOLD, threshold),
-        // Each arena keeps this much. Otherwise, the buffers of a transfer would be returned and faulted in again all the time.
+        // Larger buffers are returned at once. The holes that they would leave could double the peak.
+        ("MALLOC_MMAP_THRESHOLD_", "glibc.malloc.mmap_threshold", libc::M_MMAP_THRESHOLD, 4 << 20),
+        // The free end of an arena has room for the buffers of several requests.
+        ("MALLOC_TRIM_THRESHOLD_", "glibc.malloc.trim_threshold", libc::M_TRIM_THRESHOLD, 16 << 20),
+        // An arena that shrinks keeps this much.
         ("MALLOC_TOP_PAD_", "glibc.malloc.top_pad", libc::M_TOP_PAD, 2 << 20),
     ];
     let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
