@@ -226,7 +226,12 @@ impl EtcdApi {
     ) -> Result<(RangeResponse, Option<LargeResponse>), Error> {
         let (read, newest) = self.prepare(caller, request, delivery, trace).await?;
         let is_long_page = read.known_count.min(usize::try_from(read.request.limit).unwrap_or(0)) > SMALL_KEYS;
-        let small = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
+        let small = match read.request.range_end.is_empty() {
+            _ if self.service().answers().are_too_many() => ReplyBudget::SMALL,
+            // The budget of the worker limits a single value, as it does for a native get.
+            true => MEDIUM_BYTES,
+            false => SMALL_BYTES,
+        };
         let mut result = match is_long_page {
             true => Err(Error::ResponseTooLarge),
             false => self.read_small(&read, move |etcd, read| read.attempt(etcd, SMALL_KEYS, small)).await,

@@ -412,6 +412,12 @@ impl Service {
         };
         let (permit, view) = started.await.inspect_err(|f| trace.end(Some(f.code)))?;
         let (tx, rx) = mpsc::channel(2);
+        if let Some(page) = pages::short_scan(self, &view, &range, &trace) {
+            trace.end(None);
+            // The channel is new, so it has room.
+            let _ = tx.try_send(Ok(page));
+            return Ok(rx);
+        }
         // Reserve a slot in the channel for an error, so that it arrives even if the client reads no pages.
         let last = tx.clone().try_reserve_owned().ok();
         let service = self.clone();

@@ -1,4 +1,4 @@
-//! Reads a scan in pages, on a thread of its own.
+//! Reads a scan in pages, on a thread of its own unless the scan is short.
 //!
 //! Between two pages, the scan waits for its client or for memory. It then keeps its view and its position, but no large value and no
 //! permit to read one. So all that a slow client holds is counted in [`Service::streams`].
@@ -10,7 +10,7 @@ use mainstay_engine::tree::{Scan, View};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use super::{Entry, EntryArena, ReadOptions, ScanPage, ScanRange, entry};
+use super::{Entry, EntryArena, ON_WORKER, ReadOptions, ScanPage, ScanRange, entry};
 use crate::service::traffic::RequestTrace;
 use crate::service::{Failure, Service};
 
@@ -41,7 +41,17 @@ struct PageReader<'a> {
     arena: EntryArena,
 }
 
-impl PageReader<'_> {
+impl<'a> PageReader<'a> {
+    fn new(service: &'a Service, view: &View, range: &ScanRange) -> Self {
+        Self {
+            service,
+            scan: view.scan(Keyspace::USER, &range.start, &range.end, range.reverse),
+            keys_only: range.keys_only,
+            left: if range.limit == 0 { u64::MAX } else { range.limit },
+            arena: EntryArena::default(),
+        }
+    }
+
     fn fill(&mut self, page: &mut Vec<Entry>) -> Result<PageEnd, Failure> {
         let (streams, mut bytes) = (&self.service.streams, 0);
         while self.left > 0
@@ -61,6 +71,25 @@ impl PageReader<'_> {
         }
         Ok(PageEnd::EndOfScan)
     }
+}
+
+/// Returns a whole scan if it is in memory and fits into one page. Waking a thread would take longer than reading it.
+pub(super) fn short_scan(service: &Service, view: &View, range: &ScanRange, trace: &RequestTrace) -> Option<ScanPage> {
+    let _timer = trace.timer();
+    let mut entries = Vec::new();
+    let read = ON_WORKER.run(|| {
+        let mut reader = PageReader::new(service, view, range);
+        reader.fill(&mut entries).map(|end| (end, reader.scan.passed_over()))
+    });
+    // The thread meets any failure again, and handles it.
+    let Ok(Ok((PageEnd::EndOfScan, passed_over))) = read else { return None };
+    count_page(trace, &entries, passed_over);
+    Some(ScanPage { entries, lsn: view.lsn() })
+}
+
+fn count_page(trace: &RequestTrace, page: &[Entry], passed_over: u64) {
+    trace.examined(passed_over + page.len() as u64);
+    trace.returned_page(page.len(), page.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
 }
 
 /// Sends the entries of a range until the client ends the scan. If its first page meets an overdue value, it starts once more.
@@ -89,10 +118,8 @@ fn send_pages(
     trace: &RequestTrace,
     pages: &mpsc::Sender<Page>,
 ) -> Result<(), Failure> {
-    let limit = if range.limit == 0 { u64::MAX } else { range.limit };
-    let scan = view.scan(Keyspace::USER, &range.start, &range.end, range.reverse);
-    let mut reader =
-        PageReader { service, scan, keys_only: range.keys_only, left: limit, arena: EntryArena::default() };
+    let mut reader = PageReader::new(service, view, range);
+    let limit = reader.left;
     let send = |entries| {
         let page = ScanPage { entries, lsn: view.lsn() };
         wait_for_room(pages, PAGE_TIMEOUT).map(|room| _ = room.map(|room| room.send(Ok(page))))
@@ -117,8 +144,7 @@ fn send_pages(
             }
             filled?
         };
-        trace.examined(reader.scan.passed_over() - passed_over + page.len() as u64);
-        trace.returned_page(page.len(), page.iter().map(|entry| entry.key.len() + entry.value.len()).sum());
+        count_page(trace, &page, reader.scan.passed_over() - passed_over);
         // The client needs the position of the scan, also if it finds nothing.
         if !page.is_empty() || reader.left == limit {
             send(page)?;
