@@ -41,11 +41,11 @@ pub(super) async fn get(
     caller.authorize(Action::Read, keys.iter().map(|key| KeyScope::Prefix(key)))?;
     let (found, lsn, _) = node.service.get_for(caller.request_sender(), &keys, query.read_at()?).await?;
     let mut answer = json!({ "lsn": lsn.0 });
-    answer["entries"] = found.iter().map(|entry| json::entry(entry, false)).collect();
     if query.switch("transaction")? {
         answer["conditions"] = unchanged(&keys, &found);
     }
-    Ok(([(LSN, lsn.0)], json::respond(&node.service, &connection, &answer)).into_response())
+    let line = json::line_with_entries(&found, false, &answer);
+    Ok(([(LSN, lsn.0)], json::respond_with_line(&node.service, &connection, line)).into_response())
 }
 
 pub(crate) fn parse(body: &[u8]) -> Result<Vec<Vec<u8>>, Failure> {

@@ -67,7 +67,6 @@ pub(super) async fn scan(
         node.service.answers().until_few().await;
     }
     let mut answer = json!({ "lsn": page.lsn.0 });
-    answer["entries"] = page.entries.iter().map(|entry| json::entry(entry, range.keys_only)).collect();
     let covered = page.covered(&range);
     if is_transaction {
         answer["conditions"] = json!([conditions::of_range(&covered)]);
@@ -80,7 +79,8 @@ pub(super) async fn scan(
         query.set("lsn", page.lsn.0.to_string().into_bytes());
         answer["next_page"] = format!("{PATH}?{query}").into();
     }
-    Ok(([(LSN, page.lsn.0)], json::respond(&node.service, &connection, &answer)).into_response())
+    let line = json::line_with_entries(&page.entries, range.keys_only, &answer);
+    Ok(([(LSN, page.lsn.0)], json::respond_with_line(&node.service, &connection, line)).into_response())
 }
 
 /// Returns the keys that have the prefix and lie between the start and the end.
@@ -115,7 +115,9 @@ async fn page(node: &Node, caller: &Caller, range: &ScanRange, at: ReadOptions) 
                 return Ok(Page { has_more: true, ..page });
             }
             // The scan may have to wait for memory. Release this value from its budget, or it could wait for itself.
-            entry.value = bytes::Bytes::copy_from_slice(&entry.value);
+            if entry.value.len() > ReplyBudget::SMALL {
+                entry.value = bytes::Bytes::copy_from_slice(&entry.value);
+            }
             page.entries.push(entry);
         }
     }
