@@ -95,7 +95,8 @@ impl FramedConnection {
 }
 
 async fn read(socket: &mut (impl AsyncRead + Unpin), arrived: &mut BytesMut) -> io::Result<()> {
-    arrived.reserve(READ_BYTES);
+    // `take` has checked the length. A buffer that grows step by step would copy a large reply several times.
+    arrived.reserve(frames::missing_bytes(arrived).max(READ_BYTES));
     match socket.read_buf(arrived).await? {
         0 => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the node ended the stream")),
         _ => Ok(()),

@@ -31,6 +31,9 @@ use members::Members;
 
 /// Time without an answer after which a call checks whether another node has become the primary.
 pub(crate) const SILENCE: Duration = Duration::from_millis(100);
+/// Maximum size of an HTTP/2 frame from a node, in bytes. Each costs the node a system call. On a slow network, a larger one would
+/// take so long that the connection looks dead.
+const FRAME_BYTES_MAX: u32 = 64 << 10;
 /// Maximum size of data that a stream has received but the application has not read, in bytes.
 const STREAM_BYTES_MAX: u32 = 1 << 20;
 /// Maximum size of unread data on a connection, in bytes. It exceeds what all streams together may have, so that a scan
@@ -323,6 +326,7 @@ impl Router {
             // Responses to canceled calls may still arrive. They must not end the other calls of the connection.
             .http2_max_concurrent_reset_streams(4096)
             .http2_max_local_error_reset_streams(None)
+            .max_frame_size(FRAME_BYTES_MAX)
             .initial_stream_window_size(STREAM_BYTES_MAX)
             .initial_connection_window_size(CONNECTION_BYTES_MAX)
             .connect_with_connector_lazy(options.connector());

@@ -52,6 +52,13 @@ pub fn put(message: &impl Message, out: &mut Vec<u8>) {
     let _ = message.encode(out);
 }
 
+/// Returns how many bytes of the first frame have not arrived yet, or 0 before its head has.
+#[must_use]
+pub fn missing_bytes(arrived: &[u8]) -> usize {
+    let Some(&[_, length @ ..]) = arrived.first_chunk::<HEAD>() else { return 0 };
+    (u32::from_be_bytes(length) as usize).saturating_sub(arrived.len() - HEAD)
+}
+
 /// Removes the first frame from the bytes that have arrived, and returns its message. `None` if it is not complete yet.
 ///
 /// # Errors
