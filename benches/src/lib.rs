@@ -107,6 +107,13 @@ impl Nodes {
         Usage::with_children(&self.processes())
     }
 
+    /// Returns how many bytes a node has written to the disk so far, on average.
+    fn written_bytes(&self) -> anyhow::Result<u64> {
+        let processes = self.processes();
+        let sum = processes.iter().map(|pid| usage::written_bytes(*pid)).sum::<anyhow::Result<u64>>()?;
+        Ok(sum / processes.len() as u64)
+    }
+
     fn processes(&self) -> Vec<u32> {
         self.children.iter().filter_map(|child| child.lock().1.as_ref().map(NodeProcess::id)).collect()
     }

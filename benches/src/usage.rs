@@ -66,6 +66,13 @@ impl Usage {
     }
 }
 
+/// Returns how many bytes a process and its ended children have written to the disk.
+pub(crate) fn written_bytes(process: u32) -> anyhow::Result<u64> {
+    let counters = std::fs::read_to_string(format!("/proc/{process}/io"))?;
+    let written = counters.lines().find_map(|line| line.strip_prefix("write_bytes:"));
+    Ok(written.context("the system does not count written bytes")?.trim().parse()?)
+}
+
 /// Returns `None` if this is no process, or if it has just ended.
 fn parent(process: &Path) -> Option<u32> {
     let status = std::fs::read_to_string(process.join("status")).ok()?;

@@ -33,11 +33,12 @@ impl Measured {
     pub(super) fn details(&self, other: &str) -> String {
         let side = |turn: fn(&Round) -> &Turn| {
             format!(
-                "{:>7.0}/s, p99 {:>6.1} ms, nodes {:>6.0} us, clients {:>6.0} us",
+                "{:>7.0}/s, p99 {:>6.1} ms, nodes {:>6.0} us, clients {:>6.0} us, disk {:>4.1}",
                 self.median(|round| turn(round).per_second),
                 self.median(|round| turn(round).p99_ms),
                 self.median(|round| turn(round).node_us),
                 self.median(|round| turn(round).client_us),
+                self.median(|round| turn(round).amplification),
             )
         };
         format!(

@@ -33,6 +33,8 @@ pub(super) struct Turn {
     pub(super) p99_ms: f64,
     pub(super) node_us: f64,
     pub(super) client_us: f64,
+    /// Bytes that one node writes to its disk for each byte of a value.
+    pub(super) amplification: f64,
 }
 
 /// The callers of a cell for one system.
@@ -57,6 +59,7 @@ impl<'a> Load<'a> {
     /// Measures one turn. After puts, it waits until the nodes are idle, so that no system pays for the work of the other.
     pub(super) async fn turn(&self, length: Duration) -> anyhow::Result<Turn> {
         let before = self.system.nodes.usage()?;
+        let written_before = self.system.nodes.written_bytes()?;
         let sent = self.send(length).await?;
         let left_over = match self.cell.operation {
             Operation::Put => self.system.until_idle().await?,
@@ -65,12 +68,14 @@ impl<'a> Load<'a> {
         // Mainstay's compaction would pile up in a longer turn, so it counts. Redis would just rewrite its log less often.
         let left_over = if self.system.is_mainstay { left_over } else { Duration::ZERO };
         let nodes = self.system.nodes.usage()?.since(&before);
+        let written = self.system.nodes.written_bytes()? - written_before;
         let operations = sent.operations as f64;
         Ok(Turn {
             per_second: operations / (sent.seconds + left_over.as_secs_f64()),
             p99_ms: sent.p99_ms,
             node_us: nodes.processor.as_secs_f64() * 1e6 / operations,
             client_us: sent.processor_seconds * 1e6 / operations,
+            amplification: written as f64 / operations / self.cell.size.value_bytes as f64,
         })
     }
 
