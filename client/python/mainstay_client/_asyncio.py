@@ -19,7 +19,7 @@ from typing import Any, Generic
 import grpc
 import grpc.aio
 
-from ._asyncio_frames import SharedWire
+from ._asyncio_frames import AsyncPool
 from ._shell import (
     Canceled,
     Metadata,
@@ -77,8 +77,8 @@ class AsyncShell(Shell):
             return _Connection(self, grpc.aio.insecure_channel(target, options))
         return _Connection(self, grpc.aio.secure_channel(target, credentials, options))
 
-    def pool(self) -> SharedWire:
-        return SharedWire(self.loop)
+    def pool(self) -> AsyncPool:
+        return AsyncPool(self, self.loop)
 
     async def run_blocking(self, function: Callable[[], Result]) -> Result | None:
         # The threads of the loop's own pool may all be busy, and would outlive the client.

@@ -15,12 +15,11 @@ from ._errors import NeverRetry
 from ._node import PIPELINE
 from ._route import CLUSTER_HEADER, Primary, Route
 from ._shell import Canceled, Method, NotSent, Pending, Request, Shell
-from ._wire import OPEN_TIMEOUT, open_wire
+from ._wire import OPEN_TIMEOUT, TEND_INTERVAL, open_wire
 from .generated.mainstay.v1 import kv_pb2 as kv
 
 # Number of calls after which another connection is worth its cost.
 _CALLS_MIN = 32
-_IDLE_INTERVAL = 0.5
 _OFFER_HEADER = "mainstay-frames"
 
 
@@ -42,7 +41,7 @@ class Frames:
     def close(self) -> None:
         """Lets the calls in progress finish."""
         self._pool.is_closed = True
-        self._pool.close_unused()
+        self._pool.tend()
 
     def call(self, method: Method[Request, Any], request: Request) -> Pending[kv.Reply] | None:
         """Prepares a call, unless it must go over gRPC."""
@@ -58,12 +57,12 @@ class Frames:
         return None
 
     async def _run(self) -> None:
-        """Opens the first connection, and closes idle ones. Ends with the last one."""
+        """Opens the first connection, and tends all of them. Ends with the last one."""
         try:
             self._offer = await self._ask_for_offer()
             await self._open()
-            while self._pool.close_unused() and not self._pool.is_closed and not self._route.is_closed:
-                await self._route.until_closed(_IDLE_INTERVAL)
+            while self._pool.tend() and not self._route.is_closed:
+                await self._route.until_closed(TEND_INTERVAL)
         finally:
             self.close()
 
@@ -74,7 +73,7 @@ class Frames:
         if self._offer and (wire := await self._shell.run_blocking(connect)):
             self._pool.add(wire)
             self._has_opened = True
-            self._pool.close_unused()
+            self._pool.tend()
         else:
             node.pause_frames()
 

@@ -18,9 +18,12 @@ def is_in_use() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-def blocks_on_sockets() -> bool:
-    """Whether a greenlet that waits for a socket would block the others, because the program has patched too little."""
-    return is_in_use() and not all(map(sys.modules["gevent.monkey"].is_module_patched, ("socket", "ssl", "select")))
+def allows_frames() -> bool:
+    """Whether a greenlet that starts now can wait for a socket without blocking others, and keeps running."""
+    if not is_in_use():
+        return True
+    is_patched = all(map(sys.modules["gevent.monkey"].is_module_patched, ("socket", "ssl", "select")))
+    return is_patched and bool(sys.modules["gevent"].get_hub().main_hub)
 
 
 @functools.cache

@@ -110,8 +110,8 @@ class Pool(Protocol):
     def call(self, method: Method[Request, Any], request: Request) -> Pending[kv.Reply] | None:
         """Prepares a call if a connection is ready for it. Its `receive` must follow at once."""
 
-    def close_unused(self) -> bool:
-        """Closes the stale connections, or all idle ones if the pool is closed. Returns whether any are left."""
+    def tend(self) -> bool:
+        """Closes the idle connections that are stale, or all if the pool is closed. Returns whether any are left."""
 
 
 class Waiter(Protocol):

@@ -33,7 +33,7 @@ from ._shell import (
     Work,
     keep_grpc_running,
 )
-from ._thread_frames import WirePool
+from ._thread_frames import ThreadPool
 
 T = TypeVar("T")
 
@@ -89,8 +89,8 @@ class ThreadShell(Shell):
         keep_grpc_running()
         return _Connection(self, channel)
 
-    def pool(self) -> WirePool:
-        return WirePool()
+    def pool(self) -> ThreadPool:
+        return ThreadPool(self, _idle)
 
     async def run_blocking(self, function: Callable[[], T]) -> T:
         return function()

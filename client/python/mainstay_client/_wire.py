@@ -17,6 +17,8 @@ T = TypeVar("T")
 MESSAGE_BYTES_MAX = 24 << 20
 OPEN_TIMEOUT = 2.0
 """Seconds for each step of opening a connection. No call waits for that, but `close` and a fork do."""
+TEND_INTERVAL = 0.5
+"""Seconds between two checks whether a connection is idle, is silent, or needs a heartbeat."""
 
 _PREFACE = b"MAINSTAY * FRAMES/01\r\n\r\n"
 _HEAD = 5
@@ -131,7 +133,7 @@ class Wire:
         return end
 
     def keep_alive(self) -> None:
-        """Call this at least twice a second while a call waits, after `receive`."""
+        """Call this at each `TEND_INTERVAL` while a call waits, after `receive`."""
         now = time.monotonic()
         if self._silent_since is None:
             self._silent_since = now

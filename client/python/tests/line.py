@@ -6,11 +6,12 @@ import re
 import socket
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from nodes import until
 
-from mainstay_client import Client
+from mainstay_client import AsyncClient, Client
 
 
 @dataclass
@@ -117,3 +118,15 @@ def uses_frames(db: Client, line: Line) -> bool:
 
 def until_frames(db: Client, line: Line) -> None:
     until(lambda: any(uses_frames(db, line) for _ in range(40)))
+
+
+def until_shared(db: Client, line: Line) -> None:
+    """Waits until concurrent calls use frames, too. `Client` has a second connection for them."""
+
+    def are_shared() -> bool:
+        list(threads.map(lambda _: uses_frames(db, line), range(40)))
+        used = [link for link in line.framed() if link.bytes_sent > 20_000 and not link.is_closed]
+        return len(used) >= (1 if isinstance(db, AsyncClient) else 2)
+
+    with ThreadPoolExecutor(8) as threads:
+        until(are_shared)

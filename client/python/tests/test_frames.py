@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from conftest import Connect, NewCluster
-from line import Line, until_frames, uses_frames
+from line import Line, until_frames, until_shared, uses_frames
 from nodes import TIMEOUT, Cluster, until
 from programs import Programs
 from proxy import Proxy
@@ -39,7 +39,7 @@ def line(empty: Cluster) -> Iterator[Line]:
 def framed(connect: Connect, db: Client, line: Line) -> Iterator[Client]:
     """A client of the same node as `db` that uses frames."""
     with connect(line.endpoint, timeout=TIMEOUT) as client:
-        until_frames(client, line)
+        until_shared(client, line)
         yield client
 
 
@@ -112,25 +112,24 @@ def test_a_client_stays_with_grpc_if_its_next_connection_leads_elsewhere(
 
 def test_a_write_whose_connection_breaks_is_executed_once(framed: Client, db: Client, line: Line) -> None:
     line.loses_framed_replies = True
-    with ThreadPoolExecutor() as threads:
-        writing = threads.submit(framed.increment, "n")
-        until(lambda: db.get("n"))
+    with ThreadPoolExecutor(4) as threads:
+        sums = threads.map(framed.increment, ["n"] * 4)
+        until(lambda: value(db, "n") == b"4")
         line.cut_frames()
-        assert writing.result(TIMEOUT) == 1
-    assert framed.increment("n") == 2
+        assert sorted(sums) == [1, 2, 3, 4]
+    assert framed.increment("n") == 5
 
 
 def test_a_write_whose_connection_breaks_stays_unknown(connect: Connect, new_cluster: NewCluster) -> None:
     cluster = new_cluster(1).start()
-    with Line(cluster.endpoints, 1e9) as line, connect(line.endpoint) as db, ThreadPoolExecutor() as threads:
-        until_frames(db, line)
+    with Line(cluster.endpoints, 1e9) as line, connect(line.endpoint) as db, ThreadPoolExecutor(4) as threads:
+        until_shared(db, line)
         cluster.nodes[0].pause()
         before = line.bytes_read
-        writing = threads.submit(db.put, "a", bytes(50_000), timeout=5)
-        until(lambda: line.bytes_read > before + 50_000)
+        writes = [threads.submit(db.put, "a", bytes(10_000), timeout=5) for _ in range(4)]
+        until(lambda: line.bytes_read > before + 40_000)
         cluster.kill()
-        with pytest.raises(Indeterminate):
-            writing.result(TIMEOUT)
+        assert [type(write.exception(TIMEOUT)) for write in writes] == [Indeterminate] * 4
 
 
 def test_a_connection_that_the_node_has_closed_does_not_make_a_write_unknown(framed: Client, line: Line) -> None:
@@ -149,7 +148,8 @@ def test_an_idle_client_closes_its_frames_and_opens_them_again(framed: Client, l
 
 def test_a_call_replaces_a_connection_that_was_dropped(framed: Client, line: Line) -> None:
     line.drop_connections()
-    assert framed.increment("n") == 1
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(framed.increment, ["n"] * 4)) == [1, 2, 3, 4]
 
 
 def test_a_call_outlasts_the_patience_of_the_node(
@@ -188,9 +188,11 @@ def test_a_call_leaves_a_frozen_primary(
     monkeypatch.setattr(_wire, "_SILENCE_MAX", math.inf)
     primary = new_cluster(3).start().primary()
     with Line(primary.endpoint, 1e9) as line, connect(line.endpoint, timeout=TIMEOUT) as db:
-        until_frames(db, line)
+        until_shared(db, line)
         primary.pause()
-        assert db.write(Write().put("a", bytes(size)).increment("n")).incremented == (1,)
+        with ThreadPoolExecutor(3) as threads:
+            written = threads.map(db.write, [Write().put("a", bytes(size)).increment("n")] * 3)
+            assert sorted(each.incremented for each in written) == [(1,), (2,), (3,)]
         until(lambda: all(link.is_closed for link in line.framed()))
 
 
@@ -200,14 +202,13 @@ def test_closing_ends_a_call_and_leaves_no_connection_or_thread(
     for name in ("_SILENCE_MAX", "_IDLE_MAX"):
         monkeypatch.setattr(_wire, name, math.inf)
     others = set(threading.enumerate())
-    with ThreadPoolExecutor() as threads:
+    with ThreadPoolExecutor(4) as threads:
         with connect(line.endpoint, timeout=3600) as client:
-            until_frames(client, line)
+            until_shared(client, line)
             line.loses_framed_replies = True
-            writing = threads.submit(client.put, "a", "1")
-            until(lambda: db.get("a"))
-        with pytest.raises(Indeterminate):
-            writing.result(TIMEOUT)
+            writes = [threads.submit(client.increment, "n") for _ in range(4)]
+            until(lambda: value(db, "n") == b"4")
+        assert [type(write.exception(TIMEOUT)) for write in writes] == [Indeterminate] * 4
     until(lambda: all(link.is_closed for link in line.links))
     until(lambda: not any(thread.name.startswith("mainstay") for thread in set(threading.enumerate()) - others))
 
@@ -233,13 +234,24 @@ def test_canceled_tasks_do_not_disturb_others_and_their_queued_writes_are_not_se
 
 
 PRELUDE = """
-import os, sys
+import os, sys, threading
 from mainstay_client import Client
 
 db = Client(sys.argv[1], timeout=120)
 db.put("a", "1"), db.put("b", "2")
-while not db.get("start"):
-    pass
+
+def read_until(key):
+    while not db.get(key):
+        pass
+
+def readers(key):
+    threads = [threading.Thread(target=read_until, args=[key]) for _ in range(3)]
+    for thread in threads:
+        thread.start()
+    return threads
+
+for thread in readers("start"):
+    thread.join()
 """
 
 # A trace function raises the exception before one line of a call after the other, or makes another call there.
@@ -272,7 +284,7 @@ for line in range(1, 10_000):
     if left > 0:
         break
     assert {goes_on}, "the exception was lost"
-db.close()
+db.put("end", "")
 """
 
 FORKS = """
@@ -310,7 +322,6 @@ def work(number):
         assert db.get(f"k/{number}").value == b"%d" % number
 
 gevent.joinall([gevent.spawn(work, number) for number in range(100)], raise_error=True)
-gevent.get_hub().threadpool.apply(work, [100])
 other = gevent.spawn_later(0.01, db.put, "done", "")
 while not db.get("done"):
     pass
@@ -319,13 +330,16 @@ while not db.get("done"):
 PATCH = "from gevent import monkey; monkey.patch_all()"
 PROGRAMS = {
     "Ctrl-C": PRELUDE + INTERRUPTED.format(action="raise KeyboardInterrupt", goes_on=False),
+    "Ctrl-C among threads": PRELUDE
+    + 'readers("end")'
+    + INTERRUPTED.format(action="raise KeyboardInterrupt", goes_on=False),
     "a handler that raises": PRELUDE + INTERRUPTED.format(action="raise TimeoutError", goes_on=False),
     "a handler that calls": PRELUDE + INTERRUPTED.format(action="assert db.get('b').value == b'2'", goes_on=True),
     "forks": PRELUDE + FORKS,
     "a destructor at exit": PRELUDE + AT_EXIT,
     "greenlets": PATCH + PRELUDE + GREENLETS,
     "forks under gevent": PATCH + PRELUDE + FORKS,
-    "no poll, as on Windows": PRELUDE + "import select; del select.poll; db.put('a', bytes(15 << 20))",
+    "no poll, as on Windows": "import select; del select.poll" + PRELUDE + "db.put('a', bytes(15 << 20))",
 }
 
 
@@ -335,7 +349,7 @@ def test_a_program_with_frames_survives(
 ) -> None:
     with Programs(empty) as programs, Client(empty.endpoints, timeout=TIMEOUT) as db:
         program = programs.start("-c", PROGRAMS[name], line.endpoint)
-        until(lambda: any(link.bytes_sent > 1000 for link in line.framed()))
+        until(lambda: sum(link.bytes_sent > 1000 for link in line.framed()) >= 2)
         db.put("start", "")
         assert program.finish() == ("1\n" if "exit" in name else "")
     assert "Traceback" not in capfd.readouterr().err
