@@ -209,7 +209,7 @@ def test_closing_ends_a_call_and_leaves_no_connection_or_thread(
             writes = [threads.submit(client.increment, "n") for _ in range(4)]
             until(lambda: value(db, "n") == b"4")
         assert [type(write.exception(TIMEOUT)) for write in writes] == [Indeterminate] * 4
-    until(lambda: all(link.is_closed for link in line.links))
+    until(lambda: all(link.is_closed for link in line.framed()))
     until(lambda: not any(thread.name.startswith("mainstay") for thread in set(threading.enumerate()) - others))
 
 
