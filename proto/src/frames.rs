@@ -1,12 +1,6 @@
-//! The messages of `Kv/Pipeline` without HTTP/2. This is between Mainstay's client library and a node, and may change with any
-//! release: a client that gets anything unexpected before the first message stays with gRPC.
-//!
-//! 1. A node names its process in the header [`OFFER`] of a gRPC stream.
-//! 2. The client opens another connection to the same address, with the same TLS, and sends [`PREFACE`].
-//! 3. The node answers with a frame that names its process. Behind a load balancer, that may be another one.
-//! 4. The client sends a frame with a [`Hello`]. The node accepts it with an [`EMPTY`] frame, or closes the connection.
-//! 5. Both send their messages, and an empty one at each [`HEARTBEAT`]. The node omits it if it has waited in vain for the
-//!    client since the last one.
+//! The messages of `Kv/Pipeline` without HTTP/2. `proto/README.md` documents this protocol for clients, so an
+//! incompatible change needs another [`PREFACE`]. A client that gets anything unexpected before the first message stays
+//! with gRPC.
 //!
 //! A frame is a zero byte, a length of four bytes in big-endian order, and a message, as in the body of a gRPC call.
 
@@ -94,6 +88,14 @@ mod tests {
             }
             assert_eq!((&received[..], arrived.len()), (&sent[..], 0), "in parts of {size} bytes");
         }
+    }
+
+    #[test]
+    fn the_head_says_how_much_of_a_frame_is_missing() {
+        let mut bytes = Vec::new();
+        put(&"four".to_owned(), &mut bytes);
+        bytes.extend(EMPTY);
+        assert_eq!([HEAD - 1, HEAD, HEAD + 5, bytes.len()].map(|end| missing_bytes(&bytes[..end])), [0, 6, 1, 0]);
     }
 
     #[test]

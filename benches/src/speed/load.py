@@ -1,4 +1,4 @@
-"""One turn of the benchmark `speed` through a Python client. Its argument is a `Load` in JSON, and so is its result."""
+"""One turn of the benchmark `speed` through a Python client. Takes a `Load` in JSON, and prints its result in JSON."""
 
 import asyncio
 import json
@@ -63,7 +63,10 @@ class Redis:
         self.client = redis.Redis.from_url(f"redis://{load.address}")
 
     def put(self) -> None:
-        self.client.pipeline(transaction=False).set(random.choice(KEYS), VALUE).wait(1, 0).execute()
+        commands = self.client.pipeline(transaction=False)
+        commands.set(random.choice(KEYS), VALUE)
+        commands.wait(1, 0)
+        commands.execute()
 
     def get(self, key: bytes | None = None) -> None:
         assert self.client.get(key or random.choice(KEYS)) is not None
@@ -89,7 +92,10 @@ class AsyncRedis:
         self.client = redis.asyncio.Redis.from_url(f"redis://{load.address}")
 
     async def put(self) -> None:
-        await self.client.pipeline(transaction=False).set(random.choice(KEYS), VALUE).wait(1, 0).execute()
+        commands = self.client.pipeline(transaction=False)
+        commands.set(random.choice(KEYS), VALUE)
+        commands.wait(1, 0)
+        await commands.execute()
 
     async def get(self, key: bytes | None = None) -> None:
         assert await self.client.get(key or random.choice(KEYS)) is not None

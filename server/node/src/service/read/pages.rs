@@ -213,6 +213,26 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_scan_is_complete_and_counted_once_on_either_side_of_a_page() {
+        let node = TestService::start().await;
+        let value = vec![7; PAGE_BYTES / 4];
+        let keys = [b"x1", b"x2", b"x3", b"x4", b"x5", b"x6"];
+        node.write(keys.map(|key| Operation::Put(key, &value, None))).await.unwrap().unwrap();
+        for limit in 1..=keys.len() {
+            let range = ScanRange { start: b"x".to_vec(), limit: limit as u64, ..ScanRange::default() };
+            let mut pages = node.service.scan(Default::default(), range, ReadOptions::default()).await.unwrap();
+            assert!(limit > 4 || pages.is_closed(), "a scan of one page needs no thread");
+            let mut found = Vec::new();
+            while let Some(page) = pages.recv().await {
+                found.extend(page.unwrap().entries.into_iter().map(|entry| entry.key));
+            }
+            assert_eq!(found, keys[..limit].iter().map(|key| &key[..]).collect::<Vec<_>>());
+            let counted: u64 = node.service.metrics().durations(RequestKind::Scan).buckets.iter().sum();
+            assert_eq!(counted, limit as u64);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_scan_is_timed_while_it_waits_for_the_disk_and_not_while_it_waits_for_its_reader() {
         const DISK: Duration = Duration::from_millis(50);
         let node = TestService::start().await;
