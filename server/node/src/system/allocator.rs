@@ -1,7 +1,7 @@
 //! Settings of the system's memory allocator, so that it returns freed memory to the operating system.
 //!
 //! By default, glibc gives each thread its own arena and keeps freed memory there. A store with a memory limit of 64
-//! MiB and seven threads then uses up to 181 MiB, but only 94 MiB with these settings. mimalloc (219 MiB) and jemalloc
+//! MiB and seven threads then uses up to 181 MiB, but about half of that with two arenas. mimalloc (219 MiB) and jemalloc
 //! (159 MiB) use more.
 //!
 //! Freed buffers of large values stay for the next ones, because mapping each one again costs a page fault for every 4 KiB.
@@ -14,7 +14,7 @@ pub fn limit_retained_memory() {
     let settings = [
         // A second arena costs little memory and halves the contention for the first.
         ("MALLOC_ARENA_MAX", "glibc.malloc.arena_max", libc::M_ARENA_MAX, 2),
-        // Larger buffers are returned at once. The holes that they would leave could double the peak.
+        // Larger buffers are returned at once. The holes that they would leave would raise the peak.
         ("MALLOC_MMAP_THRESHOLD_", "glibc.malloc.mmap_threshold", libc::M_MMAP_THRESHOLD, 4 << 20),
         // The free end of an arena has room for the buffers of several requests.
         ("MALLOC_TRIM_THRESHOLD_", "glibc.malloc.trim_threshold", libc::M_TRIM_THRESHOLD, 16 << 20),
