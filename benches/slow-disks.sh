@@ -11,7 +11,7 @@ peers=1=127.0.0.1:7611,2=127.0.0.1:7621,3=127.0.0.1:7631
 dir=$(mktemp -d)
 stop() { jobs -p | xargs -r kill -9 || true; wait; } 2>/dev/null
 trap 'stop; rm -rf "$dir"' EXIT
-cc -shared -fPIC "$(dirname "$0")/../server/tests/nodes/replication/slow_syncs.c" -o "$dir/slow.so"
+cc -shared -fPIC "$(dirname "$0")/../tests/nodes/replication/slow_syncs.c" -o "$dir/slow.so"
 cd "$dir"
 
 for _ in $(seq "$rounds"); do

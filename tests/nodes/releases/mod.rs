@@ -18,7 +18,7 @@ use crate::support::{Scratch, mainstay, read_jsonl, succeed, until};
 /// use the original checkout.
 fn stored(name: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap();
-    Path::new(&package).join("tests/releases").join(name)
+    Path::new(&package).join("../tests/releases").join(name)
 }
 
 /// Adds the addresses of a cluster and a long timeout to a command.

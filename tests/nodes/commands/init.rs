@@ -86,7 +86,7 @@ fn each_node_gets_its_own_files_and_no_key_of_an_administrator() {
         assert_eq!(prod.join(private).metadata().unwrap().permissions().mode() & 0o077, 0, "{private}");
     }
     assert_eq!(run(&prod, "grep -r hunter2 .").status.code(), Some(1));
-    assert_eq!(read(prod.join("node1/mainstay.toml")), include_str!("../../../../deploy/mainstay.toml"));
+    assert_eq!(read(prod.join("node1/mainstay.toml")), include_str!("../../../deploy/mainstay.toml"));
 
     // The guide shows the same commands.
     let guide = read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/production.md"));
