@@ -26,7 +26,8 @@ impl Author {
     /// Returns `None` if the record changes no key of a user.
     #[must_use]
     pub fn of(record: &Record<'_>) -> Option<Self> {
-        let (mut author, mut changes_key) = (Self::Client, false);
+        let mut author = Self::Client;
+        let mut changes_key = false;
         for op in ops(if record.header.kind == Kind::Batch { record.body } else { &[] }).flatten() {
             match op {
                 Op::Delete { keyspace: Keyspace::SYSTEM, key: [INDEX | LEASE | ENDED_LEASE, ..] } => {

@@ -159,7 +159,8 @@ fn epoch() -> EpochDoc {
 
 fn owner() -> OwnerDoc {
     let Position { epoch, lsn, chain, .. } = position();
-    let (timeline, end) = (TimelineId(8), Some(position().into()));
+    let timeline = TimelineId(8);
+    let end = Some(position().into());
     OwnerDoc {
         format: FORMAT,
         fence: FenceDoc { format: FORMAT, cluster: CLUSTER, start_chain: Some(chain), ..FenceDoc::default() },

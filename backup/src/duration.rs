@@ -49,7 +49,8 @@ pub(crate) fn in_days(text: &str) -> Option<String> {
 /// Returns the number before the unit `m`, which is minutes here, but months in other programs.
 pub(crate) fn bare_minutes(text: &str) -> Option<&str> {
     text.match_indices('m').find_map(|(at, _)| {
-        let (before, after) = (text.get(..at)?.trim_end(), text.get(at + 1..)?);
+        let before = text.get(..at)?.trim_end();
+        let after = text.get(at + 1..)?;
         let number = before.rsplit(|c: char| !c.is_ascii_digit() && c != '.').next()?;
         (!number.is_empty() && !after.starts_with(char::is_alphabetic)).then_some(number)
     })

@@ -35,7 +35,8 @@ fn main() -> anyhow::Result<()> {
     let mut args = std::env::args().skip(1);
     let mut plan =
         Plan { seconds: Duration::from_secs(5), keys: 50_000, rounds: 3, json: None, binary: binary()?, part: None };
-    let (mut gib, mut keep) = (1.0, None);
+    let mut gib = 1.0;
+    let mut keep = None;
     while let Some(arg) = args.next() {
         match arg.as_str() {
             "--quick" => (plan.seconds, plan.keys, plan.rounds) = (Duration::from_secs(2), 10_000, 1),

@@ -63,8 +63,8 @@ async fn pipeline(channel: &Channel, is_put: bool, batch: u64, messages: u64) ->
 
 /// Sends a call for each key.
 async fn calls(channel: &Channel, is_etcd: bool, is_put: bool) -> anyhow::Result<u64> {
-    let (mut native, mut etcd) =
-        (v1::kv_client::KvClient::new(channel.clone()), etcd::kv_client::KvClient::new(channel.clone()));
+    let mut native = v1::kv_client::KvClient::new(channel.clone());
+    let mut etcd = etcd::kv_client::KvClient::new(channel.clone());
     for n in 0..KEYS {
         match (is_etcd, is_put) {
             (false, false) => drop(native.get(get(n)).await?),
@@ -79,7 +79,8 @@ async fn calls(channel: &Channel, is_etcd: bool, is_put: bool) -> anyhow::Result
 }
 
 fn http(address: &str, is_put: bool) -> anyhow::Result<u64> {
-    let (url, body) = (format!("http://{address}/v1/kv/user/[0-{}]", KEYS - 1), ["-XPUT", "-d", VALUE]);
+    let url = format!("http://{address}/v1/kv/user/[0-{}]", KEYS - 1);
+    let body = ["-XPUT", "-d", VALUE];
     let status = Command::new("curl")
         .args(["-sf", &url])
         .args(if is_put { &body[..] } else { &[] })
@@ -123,7 +124,8 @@ async fn main() -> anyhow::Result<()> {
     node.ready(Duration::from_secs(120)).await?;
     let connect =
         |n: usize| Channel::from_shared(format!("http://{}", ports[n])).map(|endpoint| endpoint.connect_lazy());
-    let (native, etcd) = (connect(0)?, connect(1)?);
+    let native = connect(0)?;
+    let etcd = connect(1)?;
     mainstay_client::Client::connect([&ports[0]])?.put("ready", "").await?;
     pipeline(&native, true, KEYS, 1).await?;
     for (operation, is_put) in [("get", false), ("put", true)] {

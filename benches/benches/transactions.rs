@@ -40,7 +40,8 @@ async fn main() -> Result<()> {
     for tasks in [1, 8] {
         let runs = AtomicU64::new(0);
         let times = repeat(tasks, async |task| update(&clients[task], &["a", "b"], &runs).await).await?;
-        let (done, runs) = (times.len(), runs.into_inner());
+        let done = times.len();
+        let runs = runs.into_inner();
         println!("the same keys, {tasks} clients: {done} commits in {runs} runs; {}", tail(times));
     }
     hold_up(&client).await

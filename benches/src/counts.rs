@@ -17,7 +17,8 @@ pub fn is_counted() -> bool {
 
 /// Compiles a source file of this crate into a library for `LD_PRELOAD` in `dir`.
 pub(crate) fn compile(name: &str, dir: &Path) -> anyhow::Result<PathBuf> {
-    let (source, library) = (format!("{}/src/{name}", env!("CARGO_MANIFEST_DIR")), dir.join("preload.so"));
+    let source = format!("{}/src/{name}", env!("CARGO_MANIFEST_DIR"));
+    let library = dir.join("preload.so");
     let compiled = Command::new("cc").args(["-O2", "-shared", "-fPIC", &source, "-o"]).arg(&library).status();
     ensure!(compiled.context("starting cc")?.success(), "{source} does not compile");
     Ok(library)

@@ -162,7 +162,8 @@ impl Nodes {
         n: usize,
         args: impl Fn(usize) -> Vec<&'a str>,
     ) -> anyhow::Result<()> {
-        let (clients, peers) = (free_addrs(n)?, free_addrs(n)?);
+        let clients = free_addrs(n)?;
+        let peers = free_addrs(n)?;
         let all: Vec<_> = peers.iter().zip(1..).map(|(addr, id)| format!("{id}={addr}")).collect();
         for (node, (client, peer)) in clients.into_iter().zip(&peers).enumerate() {
             let mut command = server(binary, &self.data(node), &client, peer);
@@ -189,7 +190,8 @@ impl Nodes {
         data: &Path,
         adjust: impl FnOnce(&mut Command) -> &mut Command,
     ) -> anyhow::Result<Self> {
-        let (mut nodes, client) = (Self::none()?, free_addr()?);
+        let mut nodes = Self::none()?;
+        let client = free_addr()?;
         let mut command = server(binary, data, &client, &free_addr()?);
         adjust(&mut command);
         nodes.spawn(command, client).context("starting a node")?;
@@ -257,7 +259,8 @@ fn server(binary: &Path, data: &Path, client: &str, peer: &str) -> Command {
 /// # Errors
 /// The node does not respond, or has no such metric.
 pub fn metric(http: &str, name: &str) -> anyhow::Result<f64> {
-    let (mut stream, mut text) = (TcpStream::connect(http)?, String::new());
+    let mut stream = TcpStream::connect(http)?;
+    let mut text = String::new();
     write!(stream, "GET /metrics HTTP/1.0\r\nHost: {http}\r\n\r\n")?;
     stream.read_to_string(&mut text)?;
     let line = text.lines().find_map(|l| l.strip_prefix(name)).with_context(|| format!("no {name} in {text}"))?;

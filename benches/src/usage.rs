@@ -97,7 +97,8 @@ mod tests {
     fn a_thread_that_ends_takes_nothing_from_the_cost_of_the_others() {
         let cost = |n| Cost { processor: Duration::from_micros(n), switches: n };
         let usage = |threads: [(&str, u64); 2]| Usage(threads.map(|(id, n)| (id.into(), cost(n))).into());
-        let (before, after) = (usage([("ends", 500), ("stays", 10)]), usage([("stays", 15), ("new", 2)]));
+        let before = usage([("ends", 500), ("stays", 10)]);
+        let after = usage([("stays", 15), ("new", 2)]);
         assert_eq!(after.since(&before), cost(7));
     }
 }

@@ -88,7 +88,8 @@ impl Attempt {
             // A relay forwards no streams. It reads its own data, as of the LSN that the primary has now.
             let position = v1::GetRequest { at_lsn: request.at_lsn, ..newest_lsn() };
             request.at_lsn = self.get(&position).await?.lsn;
-            (request.consistency, request.settled) = (v1::Consistency::Stale.into(), false);
+            request.consistency = v1::Consistency::Stale.into();
+            request.settled = false;
         }
         let pages = self.kv().scan(self.request(request)).await?;
         self.pipeline.check(pages.metadata())?;

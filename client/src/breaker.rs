@@ -115,7 +115,8 @@ impl Circuit {
             if failed {
                 self.open(now + settings.pause);
             } else {
-                (self.state, self.recent) = (CircuitState::Closed, 0);
+                self.state = CircuitState::Closed;
+                self.recent = 0;
             }
             return;
         }
@@ -140,7 +141,8 @@ impl Circuit {
     }
 
     fn open(&mut self, retry_at: Instant) {
-        (self.state, self.retry_at) = (CircuitState::Open, Some(retry_at));
+        self.state = CircuitState::Open;
+        self.retry_at = Some(retry_at);
     }
 }
 

@@ -161,7 +161,8 @@ impl Shared {
     async fn confirm(&self) -> Result<()> {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let (asked, seen) = (clock::now(), self.with(|copy| copy.lsn)?);
+            let asked = clock::now();
+            let seen = self.with(|copy| copy.lsn)?;
             match self.client.read(&mut newest_lsn(), Consistency::Primary, self.client.end()).await {
                 Ok(read) if read.lsn < seen => return Ok(()),
                 Ok(read) => self.with(|copy| {
@@ -222,7 +223,8 @@ impl Cache {
     /// # Errors
     /// The cluster refuses the read for good, for example without a permission, or those of [`Cache::get`].
     pub async fn get_or_cached(&self, key: impl Into<Vec<u8>>) -> Result<Read> {
-        let (key, client) = (key.into(), &self.shared.client);
+        let key = key.into();
+        let client = &self.shared.client;
         let fresh = client.read_one(key.clone(), Consistency::Primary, client.end());
         let refused = |e: &Error| e.class() == ErrorClass::NeverRetry;
         match tokio::time::timeout(client.patience(), fresh).await {

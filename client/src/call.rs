@@ -59,7 +59,9 @@ impl Attempts<'_> {
                 route.try_direct();
             }
             if primary.rank > self.rank {
-                (self.rank, self.here, self.longest) = (primary.rank, 0, Duration::ZERO);
+                self.rank = primary.rank;
+                self.here = 0;
+                self.longest = Duration::ZERO;
             }
             if self.here > 0 {
                 Box::pin(self.pause()).await?;

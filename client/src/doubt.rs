@@ -53,7 +53,8 @@ impl State {
         let is_full = self.in_doubt.len() >= RANGES_MAX;
         match (range, self.in_doubt.last_mut()) {
             (Some(range), Some(last)) if is_full || range.first_lsn <= last.last_lsn.saturating_add(1) => {
-                let (first_lsn, last_lsn) = (last.first_lsn.min(range.first_lsn), last.last_lsn.max(range.last_lsn));
+                let first_lsn = last.first_lsn.min(range.first_lsn);
+                let last_lsn = last.last_lsn.max(range.last_lsn);
                 *last = InDoubt { first_lsn, last_lsn };
             }
             (range, _) => self.in_doubt.extend(range),
@@ -67,7 +68,8 @@ impl State {
         if epoch != self.epoch && is_new_timeline {
             let all = self.written.take();
             self.doubt(all);
-            (self.epoch, self.uncommitted) = (epoch, None);
+            self.epoch = epoch;
+            self.uncommitted = None;
         } else if epoch > self.epoch {
             let open = self.uncommitted.take();
             self.doubt(open);

@@ -56,7 +56,8 @@ impl Client {
         addresses: &[String],
         replace: bool,
     ) -> Result<v1::JoinLinkResponse> {
-        let (name, addresses) = (name.to_owned(), addresses.to_vec());
+        let name = name.to_owned();
+        let addresses = addresses.to_vec();
         let invitation = Some(invitation);
         self.join_link_with(&v1::JoinLinkRequest { invitation, name, addresses, replace, insecure: false }).await
     }

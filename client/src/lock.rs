@@ -145,7 +145,8 @@ impl Client {
     /// # Errors
     /// Those of [`Client::try_lock`].
     pub async fn try_lock_with(&self, key: impl Into<Vec<u8>>, value: &[u8], ttl: Duration) -> Result<Option<Lock>> {
-        let (key, lease) = (key.into(), self.lease(ttl).await?);
+        let key = key.into();
+        let lease = self.lease(ttl).await?;
         Ok(self.claim(&key, value, &lease).await?.map(|token| Lock { client: self.clone(), key, token, lease }))
     }
 

@@ -35,7 +35,8 @@ pub(crate) struct Waiter<'a> {
 
 impl LockQueues {
     pub(crate) fn join(&self, key: &[u8]) -> Waiter<'_> {
-        let (id, mut all) = ((process_id(), key.to_vec()), self.all());
+        let id = (process_id(), key.to_vec());
+        let mut all = self.all();
         let queue = all.entry(id.clone()).or_default();
         queue.waiters += 1;
         Waiter { queues: self, id, turn: Arc::clone(&queue.turn) }
@@ -71,7 +72,9 @@ mod tests {
     #[test]
     fn a_queue_ends_with_its_last_waiter() {
         let queues = LockQueues::default();
-        let (first, second, other) = (queues.join(b"a"), queues.join(b"a"), queues.join(b"b"));
+        let first = queues.join(b"a");
+        let second = queues.join(b"a");
+        let other = queues.join(b"b");
         drop((first, other));
         assert!(queues.all().len() == 1 && Arc::ptr_eq(&second.turn, &queues.join(b"a").turn));
         drop(second);

@@ -45,7 +45,9 @@ impl RoundTripTracker {
         if addrs.len() < 2 || measuring.as_ref().is_some_and(|(began, _)| began.elapsed() < INTERVAL) {
             return;
         }
-        let (route, addrs, round_trips) = (Arc::clone(route), addrs.to_vec(), Arc::clone(&self.round_trips));
+        let route = Arc::clone(route);
+        let addrs = addrs.to_vec();
+        let round_trips = Arc::clone(&self.round_trips);
         let task = BackgroundTask::spawn(async move {
             let all = futures::future::join_all(addrs.iter().map(|addr| measure(&route, addr))).await;
             let answered = addrs.into_iter().zip(all).filter_map(|(addr, took)| Some((addr, took?)));

@@ -184,7 +184,8 @@ impl QueueSlot<'_> {
 
 impl NodeLimiter {
     pub(crate) fn new(limits: Limits, breaker: Option<Breaker>) -> Self {
-        let (is_strict, breaker) = (breaker.is_some(), breaker.unwrap_or_default());
+        let is_strict = breaker.is_some();
+        let breaker = breaker.unwrap_or_default();
         let queues = std::array::from_fn(|_| Semaphore::new(limits.waiting.min(Semaphore::MAX_PERMITS)));
         Self { limits, breaker, is_strict, nodes: Mutex::default(), queues, rejected: Counter::default() }
     }

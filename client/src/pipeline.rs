@@ -202,7 +202,8 @@ impl Stream for RequestStream {
             state.sender = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while bytes < MESSAGE_BYTES
             && let Some(next) = state.waiting.get(count)
         {

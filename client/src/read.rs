@@ -229,7 +229,8 @@ impl Entries {
         let page = ready!(self.pages.poll_next_unpin(cx)).transpose();
         let page = page.map_err(|status| Error::from_status(&self.endpoint, &status, false))?;
         let Some(page) = page else { return Poll::Ready(Ok(false)) };
-        (self.lsn, self.page) = (self.side.convert(page.lsn), page.entries.into_iter());
+        self.lsn = self.side.convert(page.lsn);
+        self.page = page.entries.into_iter();
         Poll::Ready(Ok(true))
     }
 

@@ -98,8 +98,10 @@ mod tests {
     #[tokio::test]
     async fn an_address_that_accepts_connections_but_is_silent_is_passed_over() {
         let listen = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (silent, node) = (listen().await, listen().await);
-        let (frozen, alive) = (silent.local_addr().unwrap(), node.local_addr().unwrap());
+        let silent = listen().await;
+        let node = listen().await;
+        let frozen = silent.local_addr().unwrap();
+        let alive = node.local_addr().unwrap();
         tokio::spawn(async move {
             while let Ok((mut client, _)) = node.accept().await {
                 client.read_exact(&mut [0; GREETING.len()]).await.unwrap();

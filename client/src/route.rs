@@ -530,8 +530,8 @@ impl Router {
 
     /// Notes the result of a question. If the failures of all nodes are final, calls do not wait for their timeout.
     fn set_answers(&self, addr: &str, answer: Option<&FindPrimaryResponse>, rejected: Option<Error>, is_final: bool) {
-        let (answers, is_primary) =
-            (answer.is_some(), rejected.is_none() && answer.is_some_and(|answer| answer.is_primary));
+        let answers = answer.is_some();
+        let is_primary = rejected.is_none() && answer.is_some_and(|answer| answer.is_primary);
         let mut nodes = self.nodes();
         if let Some(node) = nodes.get_mut(addr) {
             node.answers = answers;

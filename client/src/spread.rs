@@ -56,7 +56,8 @@ impl Client {
         let mut addrs = self.addrs_to_ask(kind).into_iter().take(self.retry().attempts.max(1) as usize);
         let mut asked = FuturesUnordered::new();
         asked.extend(addrs.next().map(|addr| ask(addr, false)));
-        let (mut failed, mut patience): (Option<Error>, _) = (None, latency.get());
+        let mut failed: Option<Error> = None;
+        let mut patience = latency.get();
         loop {
             let answer: Result<_> = tokio::select! {
                 biased;

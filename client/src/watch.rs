@@ -347,7 +347,8 @@ impl Client {
         let Some(fallback) = self.fallback() else { return self.watch_here(request, end).await };
         let request = &request;
         Box::pin(fallback.repeat(end, |client, period| async move {
-            let (from_lsn, to_lsn) = (period.side.position(from_lsn)?, period.side.position(to_lsn)?);
+            let from_lsn = period.side.position(from_lsn)?;
+            let to_lsn = period.side.position(to_lsn)?;
             let watcher = client.watch_here(v1::WatchRequest { from_lsn, to_lsn, ..request.clone() }, end).await?;
             Ok(Watcher { owner: Some((self.clone(), period)), ..watcher })
         }))

@@ -215,8 +215,10 @@ impl Client {
     /// Executes a write that times out at `end`. Also returns the numbers of the rewrites that were skipped.
     pub(crate) async fn write_until(&self, mut write: Write, end: Instant) -> Result<(Written, Vec<usize>)> {
         let session = self.sessions().take();
-        (write.request.session, write.request.sequence) = (session.id, session.sequence);
-        let (request, timeline) = (&write.request, write.timeline);
+        write.request.session = session.id;
+        write.request.sequence = session.sequence;
+        let request = &write.request;
+        let timeline = write.timeline;
         let kind = if request.ack() == v1::Ack::Archived { CallKind::ArchivedWrite } else { CallKind::Write };
         let bytes = request.encoded_len();
         if bytes > MESSAGE_BYTES_MAX {

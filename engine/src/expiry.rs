@@ -398,7 +398,9 @@ mod tests {
     #[test]
     fn the_index_grows_with_the_keys_even_if_the_sweep_gets_one_step_for_each_large_batch() {
         for keys in [4_000, 200_000] {
-            let (world, mut sweep, mut steps) = (World::with_memtables_of(4 << 20), IndexSweep::new(INDEX), 0);
+            let world = World::with_memtables_of(4 << 20);
+            let mut sweep = IndexSweep::new(INDEX);
+            let mut steps = 0;
             for round in 0..50u64 {
                 world.write(|batch| {
                     for n in round * 4_000..(round + 1) * 4_000 {

@@ -188,7 +188,8 @@ fn peak_in_values(work: impl FnOnce()) -> usize {
 
 #[test]
 fn scans_and_compactions_hold_few_large_values_and_a_paused_scan_none() {
-    let (dir, rng) = (tempfile::tempdir().unwrap(), SeededRng::new(1));
+    let dir = tempfile::tempdir().unwrap();
+    let rng = SeededRng::new(1);
     let options = Options { memtable_bytes: 64 << 20, memory_limit: 1 << 20, merge_threads: 1, ..Options::default() };
     let tree = Tree::create(Env::real(), dir.path(), &options, Position::default()).unwrap();
     let noise: Vec<u8> = (0..LARGE / 4).flat_map(|_| rng.next_u64().to_le_bytes()).collect();

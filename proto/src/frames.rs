@@ -81,7 +81,8 @@ mod tests {
         let mut bytes = Vec::new();
         sent.iter().for_each(|message| put(message, &mut bytes));
         for size in [1, 2, 7, 100, bytes.len()] {
-            let (mut arrived, mut received) = (BytesMut::new(), Vec::new());
+            let mut arrived = BytesMut::new();
+            let mut received = Vec::new();
             for part in bytes.chunks(size) {
                 arrived.extend_from_slice(part);
                 received.extend(std::iter::from_fn(|| take::<String>(&mut arrived, 500).unwrap()));

@@ -367,7 +367,8 @@ mod tests {
         {
             let mut cluster = cluster(layout, Mode::Async, 1);
             let policy = &mut cluster.configuration.rule.policy;
-            (policy.max_lag, policy.accepts_loss) = (Some(MaxLag::Bytes(1)), accepts_loss);
+            policy.max_lag = Some(MaxLag::Bytes(1));
+            policy.accepts_loss = accepts_loss;
             assert_eq!(costs(&cluster)[0], expected, "{layout}");
         }
     }

@@ -109,7 +109,8 @@ fn client_with(global: &GlobalArgs, timeout: Duration) -> anyhow::Result<Client>
 
 /// Returns the status of the primary. Waits for one until the timeout.
 pub(super) async fn primary_status(global: &GlobalArgs) -> anyhow::Result<StatusResponse> {
-    let (client, began) = (client(global)?, Instant::now());
+    let client = client(global)?;
+    let began = Instant::now();
     loop {
         let answers = status::ask(&client).await;
         if let Some((_, primary)) = status::primary(&answers) {
@@ -154,7 +155,8 @@ pub(super) fn warn_if_future(time_us: u64) -> bool {
     // The time may be that of a commit, and clocks differ a little.
     let is_future = time_us > time::now_us() + 1_000_000;
     if is_future {
-        let (then, now) = (time::utc_seconds(time_us), time::utc_seconds(time::now_us()));
+        let then = time::utc_seconds(time_us);
+        let now = time::utc_seconds(time::now_us());
         super::output::eprint(format!("warning: {then} is in the future, since it is {now} now; check the time zone"));
     }
     is_future

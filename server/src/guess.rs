@@ -71,7 +71,8 @@ const PRUNE: &str = "`mainstay backup prune --dry-run` shows which backups the r
 /// Returns advice if `error` is about an unknown command or flag whose meaning is known. `args` are the program's arguments.
 pub(super) fn hint(error: &clap::Error, args: &[String]) -> Option<Hint> {
     if matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(flag)) if flag == "--json") {
-        let (what, next) = ("there is no flag --json".to_owned(), "`-o json` prints JSON".to_owned());
+        let what = "there is no flag --json".to_owned();
+        let next = "`-o json` prints JSON".to_owned();
         return Some(Hint { what, next, exit: Exit::Usage });
     }
     let unknown = error.get(ContextKind::InvalidSubcommand).filter(|_| error.kind() == ErrorKind::InvalidSubcommand);

@@ -53,12 +53,14 @@ pub(super) fn with_globals_once() -> Command {
 
 /// Lists the commands in groups: with their descriptions for `--help`, and only by name for `-h`.
 fn grouped(root: Command) -> Command {
-    let (header, literal) = (*root.get_styles().get_header(), *root.get_styles().get_literal());
+    let header = *root.get_styles().get_header();
+    let literal = *root.get_styles().get_literal();
     let width = root.get_subcommands().map(|c| c.get_name().len()).max().unwrap_or(0);
     let is_grouped = |c: &&Command| GROUPS.iter().any(|(_, names)| names.contains(&c.get_name()));
     let others = root.get_subcommands().filter(|c| !c.is_hide_set() && !is_grouped(c)).collect::<Vec<_>>();
     let groups = GROUPS.map(|(title, names)| (title, names.iter().filter_map(|n| root.find_subcommand(n)).collect()));
-    let (mut short, mut long) = (format!("{header}Commands{header:#} (--help describes them):"), Vec::new());
+    let mut short = format!("{header}Commands{header:#} (--help describes them):");
+    let mut long = Vec::new();
     for (title, commands) in groups.into_iter().chain([(OTHER, others)]).filter(|(_, all)| !all.is_empty()) {
         let names: Vec<_> = commands.iter().map(|c| c.get_name()).collect();
         short += &format!("\n  {title:<20}{literal}{}{literal:#}", names.join(", "));

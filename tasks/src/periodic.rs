@@ -7,7 +7,8 @@ use tokio::time::Instant;
 /// Returns when a check with this interval is due next: at most one interval from now, at a multiple of it.
 #[must_use]
 pub fn next(interval: Duration) -> Instant {
-    let (origin, now) = (crate::origin(), Instant::now());
+    let origin = crate::origin();
+    let now = Instant::now();
     let passed = now.saturating_duration_since(origin).as_nanos() % interval.as_nanos();
     now + interval - Duration::from_nanos(passed as u64)
 }

@@ -77,7 +77,8 @@ async fn a_replica_holds_the_largest_value_at_most_six_times() {
     replica.env.push(("MAINSTAY__STORAGE__MEMORY_LIMIT".into(), format!("{LIMIT_MIB}MiB")));
     replica.start();
     cluster.settled().await;
-    let (replica, rng) = (&cluster.nodes[1], SeededRng::new(5));
+    let replica = &cluster.nodes[1];
+    let rng = SeededRng::new(5);
     let put = |value: &str| request(&http(replica), "PUT", "/v1/kv/k", &[], value).0;
     until("a forwarded write", async || put("small"), |code| *code == 204).await;
     let before = replica.peak_mib();

@@ -50,7 +50,9 @@ async fn a_user_with_a_token_runs_a_bench_that_leaves_other_keys_alone() {
     cluster.start();
     let endpoints = cluster.endpoint_list();
     let file = |name: &str| scratch.join(name).display().to_string();
-    let (certificate, ca, token) = (file("certs/admin.crt"), file("certs/ca.crt"), file("token"));
+    let certificate = file("certs/admin.crt");
+    let ca = file("certs/ca.crt");
+    let token = file("token");
     let admin = |args: &[&str]| succeed(&[args, &["--endpoints", &endpoints, "--tls-cert", &certificate]].concat());
     admin(&["user", "create", "app", "--role", "read-write", "--prefix", "app/"]);
     std::fs::write(&token, admin(&["user", "token", "app"])).unwrap();
@@ -89,7 +91,8 @@ fn a_bench_whose_writes_are_refused_does_not_pass() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::with_tls(&scratch, 1);
     cluster.start();
-    let (all, certs) = (cluster.endpoint_list(), scratch.join("certs").display().to_string());
+    let all = cluster.endpoint_list();
+    let certs = scratch.join("certs").display().to_string();
     let admin = ["--endpoints", &all, "--tls-cert", &format!("{certs}/admin.crt")];
     let run = |args: &[&str]| succeed(&[args, &admin].concat());
     run(&["user", "create", "app", "--role", "read-write"]);
@@ -128,7 +131,8 @@ async fn chaos_asks_first_and_then_breaks_one_node_at_a_time() {
     let scratch = Scratch::new();
     let cluster = three(&scratch).await;
     let endpoints = cluster.endpoint_list();
-    let (stop, resume) = (signal(&scratch, "STOP"), signal(&scratch, "CONT"));
+    let stop = signal(&scratch, "STOP");
+    let resume = signal(&scratch, "CONT");
     let refuses = |more: &[&str], says| check_refusal(&mainstay(&chaos(&scratch, &endpoints, more)), says, 2, &[says]);
     refuses(&["--faults", &stop], "Pass --yes");
     refuses(&["--faults", &stop, "--max-down", "2", "--yes"], "does not survive");

@@ -86,14 +86,17 @@ impl Proxy {
         let listener = TcpListener::from_std(listener).unwrap();
         let routes =
             Routes { fault: Fault::None, node: node.to_owned(), admits: Box::new(|_| true), connections: Vec::new() };
-        let (routes, network) = (Arc::new(Mutex::new(routes)), Arc::new(Network::new(Duration::ZERO)));
-        let (shared, shared_network) = (Arc::clone(&routes), Arc::clone(&network));
+        let routes = Arc::new(Mutex::new(routes));
+        let network = Arc::new(Network::new(Duration::ZERO));
+        let shared = Arc::clone(&routes);
+        let shared_network = Arc::clone(&network);
         let mut all = JoinSet::new();
         all.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((near, from)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
-                let (mut routes, sent) = (shared.lock(), Arc::default());
+                let mut routes = shared.lock();
+                let sent = Arc::default();
                 if routes.fault == Fault::Reset || !(routes.admits)(from) {
                     continue;
                 }

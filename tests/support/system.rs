@@ -37,7 +37,9 @@ pub fn first_screen(command: &mut Command) -> Vec<String> {
         command.stdin(terminal.try_clone().unwrap()).stderr(terminal.try_clone().unwrap()).stdout(terminal).spawn();
     // Only the child may keep the terminal open, or reading would never end.
     command.stdin(Stdio::null()).stderr(Stdio::null()).stdout(Stdio::null());
-    let (mut child, mut bytes, mut screen) = (child.unwrap(), Vec::new(), BufReader::new(File::from(screen)));
+    let mut child = child.unwrap();
+    let mut bytes = Vec::new();
+    let mut screen = BufReader::new(File::from(screen));
     while screen.read_until(b'l', &mut bytes).is_ok_and(|n| n > 0) {
         match bytes.ends_with(END_OF_UPDATE) {
             true if bytes.windows(5).any(|word| word == b" quit") => break,

@@ -39,7 +39,8 @@ pub fn secure(
         let pem = [read(&format!("{user}.crt")), read(&format!("{user}.key"))].concat();
         client = client.identity(Identity::from_pem(&pem).unwrap());
     }
-    let (address, (method, path)) = (address.parse::<SocketAddr>().unwrap(), line.split_once(' ').unwrap());
+    let address = address.parse::<SocketAddr>().unwrap();
+    let (method, path) = line.split_once(' ').unwrap();
     let url = format!("https://{}:{}{path}", Tls::NODE_NAME, address.port());
     let (code, _, body) = send(client.resolve(Tls::NODE_NAME, address), method, &url, headers, body.as_bytes());
     (code, String::from_utf8(body).unwrap())

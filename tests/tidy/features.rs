@@ -14,7 +14,8 @@ fn packages(args: &[&str]) -> BTreeSet<String> {
 
 #[test]
 fn the_tests_change_no_feature_of_the_build() {
-    let (built, tested) = (packages(&["--edges=no-dev"]), packages(&["--workspace"]));
+    let built = packages(&["--edges=no-dev"]);
+    let tested = packages(&["--workspace"]);
     let changed: Vec<_> = built.difference(&tested).collect();
     assert!(changed.is_empty(), "the tests add features to these; add them to tests/features/Cargo.toml: {changed:#?}");
 }

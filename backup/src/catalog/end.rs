@@ -191,7 +191,8 @@ pub(crate) async fn newest_bases(
     timeline: TimelineId,
     known: Option<BaseRef>,
 ) -> Result<Vec<BaseSummary>> {
-    let (mut found, is_own) = (Vec::new(), |base: &BaseSummary| base.timeline == timeline);
+    let mut found = Vec::new();
+    let is_own = |base: &BaseSummary| base.timeline == timeline;
     if let Some(known) = known {
         let mut listed = access.list_bases_from(known.id).await?;
         while let Some(base) = next_base(access, &mut listed, is_own).await? {

@@ -52,7 +52,8 @@ pub fn history(catalog: &Catalog, newest: TimelineId) -> Result<Vec<TimelineRang
         if doc.parent == TimelineId(0) {
             break;
         }
-        (timeline, to) = (doc.parent, doc.fork_lsn.min(to));
+        timeline = doc.parent;
+        to = doc.fork_lsn.min(to);
     }
     out.reverse();
     Ok(out)
@@ -98,8 +99,17 @@ mod tests {
         let repo =
             RepoDoc { format: FORMAT, cluster: ClusterId(1), created_us: 0, hash: "blake3".into(), cipher: None };
         let timelines = list.iter().map(doc).collect();
-        let (archives, bases, written, problems) = Default::default();
-        Catalog { url: String::new(), repo, timelines, archives, bases, written, owner: None, problems, unread: None }
+        Catalog {
+            url: String::new(),
+            repo,
+            timelines,
+            archives: Default::default(),
+            bases: Default::default(),
+            written: Default::default(),
+            owner: None,
+            problems: Default::default(),
+            unread: None,
+        }
     }
 
     #[test]

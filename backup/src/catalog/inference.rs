@@ -124,7 +124,8 @@ impl Repository {
             if let Some((access, cluster)) = &opened
                 && let Some(doc) = unless_transient(read_timeline(access, *cluster, timeline).await)?
             {
-                (beginning.parent, beginning.lsn) = (Some(doc.parent), Some(doc.start_lsn));
+                beginning.parent = Some(doc.parent);
+                beginning.lsn = Some(doc.start_lsn);
             }
         }
         Ok(rank(all.into_values().collect()).into_iter().map(|(_, timeline)| timeline).collect())
@@ -163,8 +164,8 @@ pub(super) async fn check_ended(
     if !is_written && !is_old_copy {
         return Ok(());
     }
-    let (created, (own_end, is_in_order)) =
-        (created_us(catalog, newer), last_created(access, catalog, older, &log).await?);
+    let created = created_us(catalog, newer);
+    let (own_end, is_in_order) = last_created(access, catalog, older, &log).await?;
     // A copy also shows in that a timeline has arrived much faster than it was written.
     let fork_us = catalog.archive(older).epochs.values().next().map_or(0, |epoch| epoch.prev.ts.0);
     let lasted_us = own_end.saturating_sub(created_us(catalog, older).max(fork_us));

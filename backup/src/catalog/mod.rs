@@ -152,7 +152,8 @@ impl TimelineArchive {
     ) -> Result<Lsn> {
         let ((from, mut upto), mut left) = (records.into_inner(), max);
         for epoch in self.epochs.values() {
-            let (first, last) = (from.max(epoch.start_lsn), upto.min(self.epoch_end(epoch.epoch).prev()));
+            let first = from.max(epoch.start_lsn);
+            let last = upto.min(self.epoch_end(epoch.epoch).prev());
             if first > last {
                 continue;
             }
@@ -199,14 +200,16 @@ impl TimelineArchive {
 
     /// Returns the ranges of `objects` that are part of the history of this timeline, by their names alone.
     pub(crate) fn slices_of(&self, objects: impl Iterator<Item = (WalName, u64)>) -> impl Iterator<Item = LogSlice> {
-        let (mut ranges, mut end) = (BTreeMap::new(), Lsn::MAX);
+        let mut ranges = BTreeMap::new();
+        let mut end = Lsn::MAX;
         for (&epoch, doc) in self.epochs.iter().rev() {
             ranges.insert(epoch, (doc.start_lsn, end.prev()));
             end = end.min(doc.start_lsn);
         }
         objects.filter_map(move |(name, bytes)| {
             let &(start, end) = ranges.get(&name.epoch)?;
-            let (from, to) = (name.first.max(start), name.last.min(end));
+            let from = name.first.max(start);
+            let to = name.last.min(end);
             (from <= to).then_some(LogSlice { name, bytes, from, to })
         })
     }
@@ -281,7 +284,8 @@ async fn read_epochs(
 
 /// Whether nothing shows that a record or a base backup was ever uploaded. The first writer may have ended before that.
 pub(crate) async fn is_without_data(repository: &Repository) -> Result<bool> {
-    let (cluster, access) = (repository.verify_owner(None).await?.cluster, repository.access().await?);
+    let cluster = repository.verify_owner(None).await?.cluster;
+    let access = repository.access().await?;
     let owners = OwnershipState::read(&access, cluster, &DocumentCache::default()).await?;
     let knows_data = |doc: &OwnerDoc| {
         doc.is_closed

@@ -19,7 +19,8 @@ use crate::repository::remembered::DocumentCache;
 impl Catalog {
     /// Reads what a restore of a timeline needs from a base backup on.
     pub(crate) async fn load_since(repository: &Repository, timeline: TimelineId, base: BaseRef) -> Result<Self> {
-        let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
+        let repo = repository.verify_owner(None).await?;
+        let access = repository.access().await?;
         let ((mut timelines, unknown), epochs, bases) = try_join!(
             access.list(ListingScope::Timelines),
             access.list_epochs_from(timeline, base.epoch),
@@ -33,8 +34,10 @@ impl Catalog {
 
     /// Reads all timelines and epochs, but only the newest base backup.
     pub(crate) async fn load_timelines(repository: &Repository) -> Result<Self> {
-        let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
-        let (cluster, documents) = (repo.cluster, DocumentCache::default());
+        let repo = repository.verify_owner(None).await?;
+        let access = repository.access().await?;
+        let cluster = repo.cluster;
+        let documents = DocumentCache::default();
         let read = async {
             let mut listings = Listings::all(&access).await?;
             listings.bases.drain(..listings.bases.len().saturating_sub(1));
@@ -48,8 +51,10 @@ impl Catalog {
     /// Reads all timelines and base backups, but only the epochs that decide about them: the first two and the last one of each
     /// timeline in `logs`, and those in and after which a base backup was taken. `written` has all epochs.
     pub(crate) async fn load_outline(repository: &Repository, logs: &BTreeSet<TimelineId>) -> Result<Self> {
-        let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
-        let (cluster, documents) = (repo.cluster, DocumentCache::default());
+        let repo = repository.verify_owner(None).await?;
+        let access = repository.access().await?;
+        let cluster = repo.cluster;
+        let documents = DocumentCache::default();
         let mut listings = Listings::all(&access).await?;
         let epochs = std::mem::take(&mut listings.epochs);
         let mut catalog = Self::load_listed(&access, repo, listings).await?;
@@ -68,8 +73,10 @@ impl Catalog {
 
     /// Reads how the history of a timeline begins: its first epoch, and its oldest base backup.
     pub(crate) async fn load_oldest(repository: &Repository, timeline: TimelineId) -> Result<Self> {
-        let (repo, access) = (repository.verify_owner(None).await?, repository.access().await?);
-        let (cluster, mut listings) = (repo.cluster, Listings::all(&access).await?);
+        let repo = repository.verify_owner(None).await?;
+        let access = repository.access().await?;
+        let cluster = repo.cluster;
+        let mut listings = Listings::all(&access).await?;
         listings
             .epochs
             .dedup_by_key(|l| if let ObjectName::Epoch(timeline, _) = l.name { Some(timeline) } else { None });

@@ -127,11 +127,14 @@ impl Catalog {
         spare: usize,
     ) -> BoxFuture<'a, Result<Option<Self>>> {
         Box::pin(async move {
-            let (repo, access) = (&repository.verify_owner(None).await?, &repository.access().await?);
+            let repo = &repository.verify_owner(None).await?;
+            let access = &repository.access().await?;
             let ((timelines, mut unknown), (unread, of_bases)) =
                 try_join!(access.list(ListingScope::Timelines), access.list(ListingScope::Bases))?;
             unknown.extend(&of_bases);
-            let (listed, found, problems) = Default::default();
+            let listed = Default::default();
+            let found = Default::default();
+            let problems = Default::default();
             let mut bases = NewestBases { access, repo, documents, unread, listed, found, problems };
             let now = repository.env().clock.wall();
             let ((), owners) =

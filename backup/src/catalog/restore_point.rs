@@ -122,7 +122,8 @@ impl Repository {
 
     /// As [`Repository::create_restore_point`], for a caller that has a pin and has seen no prune since.
     pub(crate) async fn create_pinned_point(&self, pin: &Pin, cluster: ClusterId, name: &str, id: Ulid) -> Result<()> {
-        let (name, access) = (parse_name(name)?, self.access().await?);
+        let name = parse_name(name)?;
+        let access = self.access().await?;
         if access.size(&ObjectName::Base(id)).await?.is_none() {
             return Err(Error::Point(format!("there is no base backup {id} in {}", self.url())));
         }

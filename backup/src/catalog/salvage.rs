@@ -67,7 +67,8 @@ impl Catalog {
         let Some((first, _)) = listed.iter().filter_map(wal_object).min_by_key(|(name, _)| name.first) else {
             return Ok(());
         };
-        let (name, cluster) = (ObjectName::Epoch(timeline, epoch), self.repo.cluster);
+        let name = ObjectName::Epoch(timeline, epoch);
+        let cluster = self.repo.cluster;
         // The epoch may have begun after its documents were listed.
         let found = split_object_error(read_document::<EpochDoc>(access, &name).await)?.ok();
         let found = found.filter(|doc| (doc.cluster, doc.timeline, doc.epoch) == (cluster, timeline, epoch));
@@ -129,7 +130,8 @@ impl Catalog {
             return object.each::<Error>(|record| {
                 if record.header.kind == Kind::TimelineStart {
                     let start = TimelineStart::decode(record.body).map_err(|e| Error::damaged(slice.name, e))?;
-                    (doc.parent, doc.fork_lsn) = (start.parent, start.fork);
+                    doc.parent = start.parent;
+                    doc.fork_lsn = start.fork;
                     doc.fork_chain = Some(object.header.prev_chain);
                 }
                 Ok(())

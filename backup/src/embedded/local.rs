@@ -25,7 +25,8 @@ pub(super) fn is_client_write(record: &Record<'_>) -> bool {
 /// program has never written.
 pub(super) fn last_write(store: &Store) -> Result<Position> {
     let _slot = store.log().slot("open", mainstay_engine::Lsn::ZERO);
-    let (mut last, end) = (store.log().start(), store.appended().get());
+    let mut last = store.log().start();
+    let end = store.appended().get();
     let mut reader = store.log().reader(last.lsn.next())?;
     while let Some(chunk) = reader.next(end, SEARCH_BYTES)? {
         for record in chunk.records() {

@@ -38,7 +38,8 @@ use thread::{BackupThread, CLOSE_TIMEOUT, OpenResult, OwnRuntime, on_own_thread}
 /// use mainstay_backup::Backups;
 ///
 /// # let dir = tempfile::tempdir()?;
-/// # let (data, url) = (dir.path().join("data"), format!("file://{}/bucket", dir.path().display()));
+/// # let data = dir.path().join("data");
+/// # let url = format!("file://{}/bucket", dir.path().display());
 /// let (db, backups) = Backups::builder(url).open(data)?;
 /// db.put("order/1", "paid")?;
 /// backups.flush(Duration::from_secs(60))?;
@@ -199,7 +200,8 @@ impl Builder {
 
     fn restore(&self, dir: &Path, target: Target<'_>) -> Result<Lsn> {
         let dir = absolute(dir)?;
-        let (repository, options) = (self.check(&dir)?.repository, succeed::restore_options(&self.options));
+        let repository = self.check(&dir)?.repository;
+        let options = succeed::restore_options(&self.options);
         on_own_thread(&dir, || {
             OwnRuntime::new(&dir)?.block_on(async {
                 let plan = match (plan(&repository, target, None).await, target) {

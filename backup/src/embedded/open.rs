@@ -114,11 +114,10 @@ pub(super) async fn decide_late(
     writer: &WriterInfo,
     verdict: &Verdict,
 ) -> Result<()> {
-    let (fork, decision) = (fork_of(writer), writer.decision);
-    let (own, step) = (
-        Identity { cluster: writer.id.cluster, timeline: writer.id.timeline },
-        first_step(LocalState::new(false, fork), decision, Some(verdict)),
-    );
+    let fork = fork_of(writer);
+    let decision = writer.decision;
+    let own = Identity { cluster: writer.id.cluster, timeline: writer.id.timeline };
+    let step = first_step(LocalState::new(false, fork), decision, Some(verdict));
     match take_over(SuccessionAttempt { repository, claimant, decision }, own, fork, step).await {
         Ok(_) => claimant.continue_early(writer).await,
         Err(error) => {
@@ -209,7 +208,8 @@ impl Attempt<'_> {
         }
         let db = Db::open_with(self.dir, self.options)?;
         let store = db.shared_store();
-        let (repository, decision) = (self.checked.repository.clone(), self.checked.decision);
+        let repository = self.checked.repository.clone();
+        let decision = self.checked.decision;
         let (writer, has_repository) = self.runtime.block_on(async {
             recall(&store, RepositoryRole::First(&repository)).await;
             (writer_of(&store, WriterRole::Starting, decision).await, remembers_any(&store).await != Some(false))
@@ -241,11 +241,13 @@ impl Attempt<'_> {
     }
 
     fn check_replaceable(&self, store: &Arc<Store>, verdict: Option<&Verdict>) -> Result<()> {
-        let (last, own) = (last_write(store)?, |lsn| store.log().position_at(lsn).ok().flatten());
+        let last = last_write(store)?;
+        let own = |lsn| store.log().position_at(lsn).ok().flatten();
         if last.lsn == Lsn::ZERO || self.runtime.block_on(is_in_latest(&self.checked.repository, last, own))? {
             return Ok(());
         }
-        let (url, timeline) = (self.checked.repository.url(), store.identity().timeline);
+        let url = self.checked.repository.url();
+        let timeline = store.identity().timeline;
         let newer = match verdict {
             Some(Verdict::Fenced(newer, _) | Verdict::Replaced(newer)) => {
                 format!("has continued with timeline {newer}")
@@ -280,7 +282,8 @@ impl Attempt<'_> {
 
     /// Replaces the database with the latest state. The old data stays until the new data is complete.
     fn replace(&mut self, old: Db) -> Result<ReadyDb> {
-        let (env, new) = (Env::real(), self.dir.join(SCRATCH_DIR).join("latest"));
+        let env = Env::real();
+        let new = self.dir.join(SCRATCH_DIR).join("latest");
         let restored = offer_tables(&*env.fs, self.dir, &new).and_then(|()| self.restore(&new, Some(old)));
         // The next start would remove it, too.
         let _ = mainstay_engine::directory::clear(&env, &new);

@@ -127,8 +127,13 @@ pub(super) struct SharedState {
 impl Default for SharedState {
     fn default() -> Self {
         let source = Mutex::new(Source::Closed(Status::default()));
-        let (state, archived, restorable, hurry) = Default::default();
-        Self { source, state, archived, restorable, hurry }
+        Self {
+            source,
+            state: Default::default(),
+            archived: Default::default(),
+            restorable: Default::default(),
+            hurry: Default::default(),
+        }
     }
 }
 
@@ -199,7 +204,8 @@ impl SharedState {
         let archiver = state.supervisor.as_deref().filter(|_| state.can_restore()).map(Supervisor::status);
         let mut problem = state.problem();
         drop(state);
-        let (archived, kept) = (self.archived.get(), store.log().start().lsn);
+        let archived = self.archived.get();
+        let kept = store.log().start().lsn;
         if Lsn::ZERO < archived && archived < kept {
             let gap = format!(
                 "the archive gets a gap, because the log of LSN {}-{kept} had no room; a new base backup will have its data",

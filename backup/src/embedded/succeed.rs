@@ -57,7 +57,8 @@ impl SuccessionAttempt<'_> {
     /// Waits until the owner has closed or has been silent for `enough`. Returns the number of the next fence, if it may be
     /// created already.
     async fn wait(&mut self, cluster: ClusterId, enough: Duration) -> Result<Option<u64>> {
-        let (began, mut pause) = (Instant::now(), PAUSE_MIN);
+        let began = Instant::now();
+        let mut pause = PAUSE_MIN;
         loop {
             let waited = began.elapsed();
             match self.claimant.fence_timing(cluster, self.decision).await? {
@@ -84,7 +85,8 @@ impl SuccessionAttempt<'_> {
 
     /// Fills `dir` with the latest state on a new timeline, and fences the owner. Returns `None` if the state is that of a new database.
     pub(super) async fn restore(mut self, dir: &Path, options: &Options) -> Result<Option<RestorePlan>> {
-        let (repository, options) = (self.repository, restore_options(options));
+        let repository = self.repository;
+        let options = restore_options(options);
         let env = repository.env();
         let mut own = Identity::random(env);
         own.timeline = TimelineId(own.timeline.0 | 1);
@@ -135,7 +137,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_owner_that_goes_on_writing_is_not_fenced() {
         let dir = tempfile::tempdir().unwrap();
-        let (url, laptop) = (format!("file://{}/bucket", dir.path().display()), dir.path().join("laptop"));
+        let url = format!("file://{}/bucket", dir.path().display());
+        let laptop = dir.path().join("laptop");
         let (db, backups) = Backups::builder(&url).open(dir.path().join("production")).unwrap();
         let repository = &Repository::open(&url).unwrap();
         let succession = SuccessionAttempt {
@@ -143,7 +146,8 @@ mod tests {
             claimant: &mut Claimant::new(repository.clone(), 1),
             decision: OperatorDecision::None,
         };
-        let (began, refused) = (Instant::now(), succession.restore(&laptop, &Options::default()).await);
+        let began = Instant::now();
+        let refused = succession.restore(&laptop, &Options::default()).await;
         assert!(
             matches!(refused, Err(Error::Owned(_))) && began.elapsed() >= QUIET_TIME && !laptop.exists(),
             "{refused:?}"

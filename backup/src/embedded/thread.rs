@@ -86,10 +86,12 @@ impl BackupThread {
         shared: Arc<SharedState>,
         opened: Option<(OwnRuntime, OpenResult)>,
     ) -> mainstay_engine::Result<Self> {
-        let (closing, dir, (runtime, opened)) = (CancellationToken::new(), store.dir().to_owned(), opened.unzip());
+        let closing = CancellationToken::new();
+        let dir = store.dir().to_owned();
+        let (runtime, opened) = opened.unzip();
         let alone = format!("nothing is backed up: {} is out of reach", options.repository.url());
-        let (worker, closed) =
-            (BackupWorker::new(store, options, Arc::clone(&shared), closing.clone()), closing.clone());
+        let worker = BackupWorker::new(store, options, Arc::clone(&shared), closing.clone());
+        let closed = closing.clone();
         if let Some(OpenResult { warnings, is_alone, .. }) = &opened {
             shared.report(ProblemSource::Ownership, is_alone.then_some(alone));
             shared.report(

@@ -77,7 +77,8 @@ impl BackupWorker {
         shared: Arc<SharedState>,
         closing: CancellationToken,
     ) -> Self {
-        let (log, retention) = (StoreLog::new(store, || true), ArchiveRetention::default());
+        let log = StoreLog::new(store, || true);
+        let retention = ArchiveRetention::default();
         retention.reset(store, Lsn::ZERO);
         shared.open(store);
         let source = ArchiveSource {
@@ -282,7 +283,9 @@ impl BackupWorker {
         let settings = SettingsRecord { timeline: self.source.writer.timeline.0, ..self.options.stored.clone() };
         let data = Arc::new(serde_json::to_vec(&settings).unwrap_or_default());
         loop {
-            let (store, data, epoch) = (Arc::clone(&self.source.store), Arc::clone(&data), self.source.writer.epoch);
+            let store = Arc::clone(&self.source.store);
+            let data = Arc::clone(&data);
+            let epoch = self.source.writer.epoch;
             if blocking(move || write_settings(&store, epoch, &data)).await.is_ok() {
                 return;
             }
@@ -312,14 +315,16 @@ impl BackupWorker {
 }
 
 fn id_of(store: &Store, log: &StoreLog) -> WriterId {
-    let (own, (epoch, _, began)) = (store.identity(), log.epoch_start(store.log().last().epoch).unwrap_or_default());
+    let own = store.identity();
+    let (epoch, _, began) = log.epoch_start(store.log().last().epoch).unwrap_or_default();
     // Node 0 stands for a copy in a repository.
     WriterId { cluster: own.cluster, timeline: own.timeline, epoch, node: 1, incarnation: began.0 }
 }
 
 /// Describes a database in its last epoch.
 pub(super) async fn writer_of(store: &Arc<Store>, role: WriterRole, decision: OperatorDecision) -> WriterInfo {
-    let (log, lineage) = (StoreLog::new(store, || true), of_store::lineage(store).await);
+    let log = StoreLog::new(store, || true);
+    let lineage = of_store::lineage(store).await;
     WriterInfo { id: id_of(store, &log), role, log, lineage, decision, copy: None, is_embedded: true, is_client_write }
 }
 

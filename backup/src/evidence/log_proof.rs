@@ -95,15 +95,16 @@ fn intervals(known: &ObjectiveHistory, (from_us, to_us): (u64, u64), uploads: &[
     let layout = known.basis_near(from_us).unwrap_or_default().layout;
     let behind_us = store_behind_us(known, from_us);
     let both = |upload: &UploadRun| {
-        let (start_us, written_us) = (upload.prev_us?, latest_us(upload.written_us, behind_us));
+        let start_us = upload.prev_us?;
+        let written_us = latest_us(upload.written_us, behind_us);
         let interval = |end_us: u64, ms: Option<u64>, objective_ms: Option<u64>| {
             let is_good = ms.is_some_and(|ms| objective_ms.is_none_or(|objective| ms <= objective));
             let state = if is_good { State::Measured } else { State::Unknown };
             Interval { worst_ms: ms, is_upper_bound: true, ..Interval::new(start_us, end_us, state, objective_ms) }
         };
         let predicted = speeds.iter().find_map(|speed| Some(layout.predict(speed, upload.size)?.ms()));
-        let (age_ms, end_us) =
-            (written_us.saturating_sub(upload.first_us).div_ceil(1000), written_us.max(upload.last_us));
+        let age_ms = written_us.saturating_sub(upload.first_us).div_ceil(1000);
+        let end_us = written_us.max(upload.last_us);
         Some([interval(end_us, Some(age_ms), summary.rpo_ms), interval(end_us, predicted, summary.rto_ms)])
     };
     uploads.iter().map_while(both).collect()
@@ -131,7 +132,8 @@ impl Repository {
         to_us: u64,
     ) -> BoxFuture<'a, Result<ObjectiveHistory>> {
         Box::pin(async move {
-            let (gaps, mut proved) = (known.gaps(from_us, to_us), ObjectiveHistory::default());
+            let gaps = known.gaps(from_us, to_us);
+            let mut proved = ObjectiveHistory::default();
             let both = gaps.concat();
             let Some(first_us) = both.iter().map(|(from, _)| *from).min().filter(|_| !known.summaries.is_empty())
             else {
@@ -216,7 +218,9 @@ impl Search<'_> {
                 latest_us(written_us, behind_us) >= *from && written_us <= to.saturating_add(horizon_us)
             })
         };
-        let (mut groups, mut in_gaps, mut after) = (Vec::<Group>::new(), 0, Some(base.lsn));
+        let mut groups = Vec::<Group>::new();
+        let mut in_gaps = 0;
+        let mut after = Some(base.lsn);
         while let Some(lsn) = after.filter(|_| groups.len() <= self.groups_left) {
             let (objects, has_more) = self.list(base.timeline, lsn, until_us).await?;
             after = objects.last().filter(|_| has_more).map(|(slice, _)| slice.to);
@@ -236,8 +240,10 @@ impl Search<'_> {
                 let bytes = slice.bytes;
                 match groups.last_mut().filter(fits) {
                     Some(group) => {
-                        (group.last, group.written_us) = (slice, group.written_us.max(us));
-                        (group.bytes, group.objects) = (group.bytes + bytes, group.objects + 1);
+                        group.last = slice;
+                        group.written_us = group.written_us.max(us);
+                        group.bytes = group.bytes + bytes;
+                        group.objects = group.objects + 1;
                     }
                     None => groups.push(Group {
                         first: slice,
@@ -305,7 +311,8 @@ impl Search<'_> {
             let at = listed.binary_search_by_key(&ObjectName::Wal(slice.name), |l| l.name).ok()?;
             listed.get(at).map(|l| l.written_us)
         };
-        let (mut timed, has_more) = (Vec::new(), listed.len() >= NAMES_AHEAD);
+        let mut timed = Vec::new();
+        let has_more = listed.len() >= NAMES_AHEAD;
         // The time of the last one may depend on an object that is not listed yet.
         let certain = slices.len().saturating_sub(has_more.into());
         for (at, slice) in slices.iter().enumerate().take(certain).filter(|(_, slice)| slice.to > after) {

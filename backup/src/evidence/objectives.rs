@@ -197,7 +197,8 @@ impl Repository {
     /// Those of [`Repository::check_present`], or an error of the store.
     pub async fn add_history(&self, cluster: ClusterId, history: &ObjectiveHistory) -> Result<()> {
         self.check_present(cluster).await?;
-        let (access, doc) = (self.access().await?, ObjectivesDoc { format: FORMAT, history: history.clone() });
+        let access = self.access().await?;
+        let doc = ObjectivesDoc { format: FORMAT, history: history.clone() };
         let mut time_us =
             history.summaries.iter().map(|summary| summary.time_us).fold(self.env().clock.wall().0, u64::max);
         // Another node may have used the same microsecond.

@@ -123,12 +123,14 @@ impl Recorder {
         if rpo_ms != self.summary.rpo_ms {
             self.rpo_set_us = now_us;
         }
-        (self.summary.rpo_ms, self.summary.rto_ms) = (rpo_ms, rto_ms);
+        self.summary.rpo_ms = rpo_ms;
+        self.summary.rto_ms = rto_ms;
     }
 
     /// Notes a new measurement. With it, a report can predict the time of a restore after the last record.
     pub const fn set_speed(&mut self, speed: RestoreSpeed) {
-        (self.summary.speed, self.has_news) = (Some(speed), true);
+        self.summary.speed = Some(speed);
+        self.has_news = true;
     }
 
     /// Notes what the predictions rest on. A report needs the first passed test, and each change of the cluster, even after a crash.
@@ -161,7 +163,9 @@ impl Recorder {
         let proof = ExposureProof { until_us: archived_us.max(self.exposed_from_us), doubt: None };
         self.good(proof, to_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
         oldest_us.inspect(|us| _ = self.miss(*us, to_us));
-        (self.proof, self.predicted_us, self.has_news) = (None, Some(proof.until_us), true);
+        self.proof = None;
+        self.predicted_us = Some(proof.until_us);
+        self.has_news = true;
     }
 
     /// Records that an acknowledged write was unarchived until `to_us`, if no upload will say so.
@@ -185,7 +189,8 @@ impl Recorder {
             }
         };
         if self.predicted_us.is_none() {
-            (self.predicted_us, self.has_news) = (Some(proof.until_us), true);
+            self.predicted_us = Some(proof.until_us);
+            self.has_news = true;
         }
         // Without a write, the oldest exposed one is in a later object, which was written after this one.
         let to_us = first_write.map_or(last.0, |_| now_us).max(proof.until_us);
@@ -194,7 +199,8 @@ impl Recorder {
         self.set_missed(0, is_missed);
         self.has_news |= self.provable_from_us.take_if(|us| *us <= to_us).is_some();
         proof.until_us = to_us;
-        (self.proof, self.summary.archived_us) = (Some(proof), Some(last.0));
+        self.proof = Some(proof);
+        self.summary.archived_us = Some(last.0);
     }
 
     /// Returns the good time from the end of what is proved until `to_us`, if no older write than `oldest_us` was unarchived.
@@ -282,7 +288,10 @@ impl Recorder {
     /// Notes that this node no longer archives.
     pub const fn pause(&mut self) {
         self.has_news |= self.predicted_us.is_some();
-        (self.predicted_us, self.awaited_us, self.failing_us, self.unrestorable_us) = (None, None, None, None);
+        self.predicted_us = None;
+        self.awaited_us = None;
+        self.failing_us = None;
+        self.unrestorable_us = None;
     }
 
     fn set_missed(&mut self, objective: usize, is_missed: bool) {
@@ -381,7 +390,8 @@ fn bound(history: &mut ObjectiveHistory) {
             if let Some(at) = all.iter().position(|interval| interval.state == State::Measured) {
                 all.remove(at);
             } else if let [a, b, ..] = all.as_mut_slice() {
-                let (from_us, to_us) = (a.from_us.min(b.from_us), a.to_us.max(b.to_us));
+                let from_us = a.from_us.min(b.from_us);
+                let to_us = a.to_us.max(b.to_us);
                 *b = Interval {
                     from_us,
                     to_us,
@@ -460,7 +470,8 @@ mod tests {
     #[test]
     fn a_write_is_judged_by_the_objective_of_its_time() {
         for (before, after, worst) in [(4, 60, State::Missed), (60, 4, State::Measured)] {
-            let (mut old, mut new) = (Recorder::new(0), Recorder::new(20 * S));
+            let mut old = Recorder::new(0);
+            let mut new = Recorder::new(20 * S);
             old.set_objectives(Some(before * 1000), None, 0);
             old.confirm(upload(None, S), S);
             let mut history = old.take(2 * S);
@@ -497,7 +508,9 @@ mod tests {
 
     #[test]
     fn an_objective_that_is_missed_again_and_again_causes_few_uploads_and_loses_no_miss() {
-        let (mut recorder, mut uploaded, mut uploads) = (recorder(0), ObjectiveHistory::default(), 0);
+        let mut recorder = recorder(0);
+        let mut uploaded = ObjectiveHistory::default();
+        let mut uploads = 0;
         for n in 1..=900u64 {
             let now_us = n * 4 * S + n % 2 * 2 * S;
             recorder.confirm(upload((n > 1).then(|| (n - 1) * 4 * S), n * 4 * S), now_us);

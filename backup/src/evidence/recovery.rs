@@ -307,7 +307,8 @@ impl Recovery {
 
     /// Adds a recovery that came before all known attempts, and in which no client wrote.
     pub fn add_attempt(&mut self, earlier: &Self) {
-        let (earlier, later) = (earlier.clone().whole(), self.tries.take().unwrap_or_default());
+        let earlier = earlier.clone().whole();
+        let later = self.tries.take().unwrap_or_default();
         let is_source = earlier.timeline == self.parent;
         if is_source {
             self.lost = self.lost.max(earlier.lost);
@@ -484,7 +485,8 @@ impl Repository {
         let read =
             |name: ObjectName| async move { split_object_error(read_document::<RecoveryDoc>(access, &name).await) };
         let names: Vec<_> = access.list(ListingScope::Recoveries).await?.0.iter().map(|listed| listed.name).collect();
-        let (mut all, mut unusable) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut unusable = Vec::new();
         for doc in stream::iter(names).map(read).buffered(PARALLEL_READS).try_collect::<Vec<_>>().await? {
             match doc {
                 Ok(doc) => doc.recovery.merge_into(&mut all),

@@ -144,17 +144,16 @@ impl Claimant {
     /// Creates a claimant. `process` is random, and the same for all claimants of a process. It must never be stored.
     #[must_use]
     pub fn new(repository: Repository, process: u128) -> Self {
-        let (machine, silence, documents, created, fence, compared) = Default::default();
         Self {
             repository,
             process: Ulid(process),
-            machine,
-            silence,
-            documents,
-            created,
-            fence,
+            machine: Default::default(),
+            silence: Default::default(),
+            documents: Default::default(),
+            created: Default::default(),
+            fence: Default::default(),
             is_latest: false,
-            compared,
+            compared: Default::default(),
         }
     }
 
@@ -223,7 +222,8 @@ impl Claimant {
         if let Some(verdict) = self.open(writer).await? {
             return Ok(verdict);
         }
-        let (mut observed, mut recorded) = (RepositoryObservation::default(), None);
+        let mut observed = RepositoryObservation::default();
+        let mut recorded = None;
         for _ in 0..ACTIONS_MAX {
             let event = match action {
                 Action::Observe => Event::Observed(self.observe(writer, &mut observed).await?),
@@ -394,8 +394,8 @@ impl Claimant {
         }
         // Listing the log is the slow part of a start. The read before the fence only spares a healthy owner, so it
         // need not repeat that. The read after the fence always lists, from where the last one has ended [I17].
-        let (last, clock) =
-            (self.compared.take().filter(|last| last.timeline == timeline), &self.repository.env().clock);
+        let last = self.compared.take().filter(|last| last.timeline == timeline);
+        let clock = &self.repository.env().clock;
         let is_before_fence = writer.role == WriterRole::Primary && observed.owners.newest != self.created.number;
         let is_fresh =
             |last: Comparison| last.fence == observed.owners.newest && clock.monotonic() < last.at + COMPARISON_AGE_MAX;
@@ -502,7 +502,8 @@ impl Claimant {
 
     /// Writes the first version of the owner's record for the fence that this process has created.
     async fn record(&self, writer: &WriterInfo, observed: &RepositoryObservation) -> Result<Fence> {
-        let (access, own) = (self.repository.access().await?, writer.id.timeline);
+        let access = self.repository.access().await?;
+        let own = writer.id.timeline;
         let old = observed.owners.owner.clone().unwrap_or_default();
         let describe = |&timeline: &TimelineId| {
             let epoch = if timeline == old.fence.timeline { old.fence.epoch } else { Epoch(0) };
@@ -546,7 +547,8 @@ impl Claimant {
         else {
             return Ok(());
         };
-        let (timeline, documents) = (previous.timeline, &self.documents);
+        let timeline = previous.timeline;
+        let documents = &self.documents;
         let end_of = |timeline| async move {
             let end = async {
                 EpochTailReader::open(access, writer.id.cluster, timeline, observed.owners.on(timeline), documents)
@@ -585,7 +587,8 @@ impl Claimant {
             _ => (timeline, end),
         };
         if (TakeoverCheck { access, documents, writer, fork }).leaves_writes(timeline, end).await? {
-            let (last_lsn, at_us) = (end.unwrap_or_default().lsn, self.repository.env().clock.wall().0);
+            let last_lsn = end.unwrap_or_default().lsn;
+            let at_us = self.repository.env().clock.wall().0;
             doc.left_behind.retain(|left| left.timeline != timeline);
             doc.left_behind.push(AbandonedWrites { timeline, last_lsn, successor: writer.id.timeline, at_us });
         }

@@ -46,7 +46,8 @@ pub fn compare_log(
     source: Arc<dyn RecordSource>,
 ) -> BoxFuture<'_, Result<()>> {
     Box::pin(async move {
-        let (access, documents) = (repository.access().await?, DocumentCache::default());
+        let access = repository.access().await?;
+        let documents = DocumentCache::default();
         let owners = OwnershipState::read(&access, cluster, &documents).await?;
         let mut tail = EpochTailReader::open(&access, cluster, timeline, owners.on(timeline), &documents).await?;
         compare(&mut tail, Lsn::ZERO, source).await.map(drop)
@@ -81,10 +82,12 @@ pub(crate) async fn compare(
     let starts: Vec<_> = tail.newest_epoch().map(|e| unhashed(e.epoch, e.start_lsn)).into_iter().chain(fence).collect();
     let named = tail.archive.listed_slices().max_by_key(|p| p.to).map(|p| unhashed(p.name.epoch, p.to));
     let ends: Vec<_> = end.map(KnownRecord::from).into_iter().chain(named).collect();
-    let (timeline, recorded) = (tail.timeline, tail.owner.and_then(|owner| owner.end));
+    let timeline = tail.timeline;
+    let recorded = tail.owner.and_then(|owner| owner.end);
     let is_compared = tail.owner.is_some_and(|owner| owner.is_compared);
     blocking(move || {
-        let (mut archived, mut lacking) = (ArchivedExtent { end, base: None }, Vec::new());
+        let mut archived = ArchivedExtent { end, base: None };
+        let mut lacking = Vec::new();
         for &start in &starts {
             lacking.extend((!has(&*source, start)?).then_some(start));
         }

@@ -35,7 +35,8 @@ impl PartialEq for Fence {
 
 impl Fence {
     pub(super) fn new(access: Access, first: OwnerDoc, base: Option<BaseInfo>) -> Self {
-        let (record, saved) = (first.clone().into(), (1, first.clone()).into());
+        let record = first.clone().into();
+        let saved = (1, first.clone()).into();
         Self { access, first, base, record, saved, is_end_taken: false.into(), is_lost: false.into() }
     }
 

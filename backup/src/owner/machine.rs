@@ -126,14 +126,18 @@ impl OwnershipMachine {
     /// Begins an attempt. A fence is only good for one epoch.
     pub(super) fn start(&mut self, timeline: TimelineId, leads: Option<Epoch>) -> Action {
         if (self.timeline, self.leads) != (timeline, leads) {
-            (self.timeline, self.leads, self.phase) = (timeline, leads, Phase::Outside);
+            self.timeline = timeline;
+            self.leads = leads;
+            self.phase = Phase::Outside;
         }
         Action::Observe
     }
 
     /// Continues with a fence that the writer has created before it read the end of the archive, if there is one.
     pub(super) fn continue_early(&mut self, timeline: TimelineId, epoch: Epoch, fence: Option<u64>) {
-        (self.timeline, self.leads, self.phase) = (timeline, Some(epoch), fence.map_or(Phase::Outside, Phase::Fencing));
+        self.timeline = timeline;
+        self.leads = Some(epoch);
+        self.phase = fence.map_or(Phase::Outside, Phase::Fencing);
         self.early = Some(self.phase);
     }
 
@@ -255,10 +259,8 @@ mod tests {
 
     #[test]
     fn only_a_writer_that_had_stopped_is_replaced() {
-        let (mut machine, newer) = (
-            OwnershipMachine::default(),
-            OwnershipFacts { order: TimelineOrder::Before(OTHER), ..OwnershipFacts::default() },
-        );
+        let mut machine = OwnershipMachine::default();
+        let newer = OwnershipFacts { order: TimelineOrder::Before(OTHER), ..OwnershipFacts::default() };
         assert_eq!(look(&mut machine, None, newer.clone()), Action::Report(Verdict::Replaced(OTHER)));
         assert_eq!(look(&mut machine, None, OwnershipFacts::default()), Action::Report(Verdict::Current));
         assert_eq!(look(&mut machine, Some(1), newer), Action::Report(Verdict::Fenced(OTHER, None)));

@@ -66,7 +66,9 @@ impl SilenceTimer {
         copy.verify_owner(Some(own.cluster)).await?;
         let timelines = copy.timelines_by_age().await?;
         let Some(&newest) = timelines.last().filter(|_| !timelines.contains(&own.timeline)) else { return Ok(None) };
-        let (access, documents, mut last) = (copy.access().await?, DocumentCache::default(), None);
+        let access = copy.access().await?;
+        let documents = DocumentCache::default();
+        let mut last = None;
         for timeline in timelines.into_iter().filter(|t| [newest, lineage.parent].contains(t)) {
             let sign = last_sign(&access, own.cluster, timeline, &OwnershipState::default(), &documents).await?;
             last = last.max(sign.map(|(us, _)| (us, timeline)));
@@ -139,7 +141,8 @@ impl SilenceTimer {
         if let Some(known) = self.reading {
             return Ok(known);
         }
-        let (store_us, clock) = (repository.store_time_us().await?, &repository.env().clock);
+        let store_us = repository.store_time_us().await?;
+        let clock = &repository.env().clock;
         let ahead_us = store_us.cast_signed() - clock.wall().0.cast_signed();
         let ahead_us = if ahead_us.abs() > CLOCK_NOISE_US { ahead_us } else { 0 };
         Ok(*self.reading.insert(Reading {

@@ -134,7 +134,8 @@ mod tests {
     fn restored_data_is_a_trial_undecided_or_the_successor() {
         let timeline = TimelineId(7);
         let write = |is_after_restore, s| Some(LastWrite { timeline, is_after_restore, quiet: Duration::from_secs(s) });
-        let (before, after) = (|s| write(false, s), |s| write(true, s));
+        let before = |s| write(false, s);
+        let after = |s| write(true, s);
         let [answer, quiet, stop] =
             [WaitReason::Answer, WaitReason::Quiet(timeline), WaitReason::Stop(timeline)].map(Undecided);
         let decision = Undecided(WaitReason::Decision(timeline));

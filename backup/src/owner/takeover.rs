@@ -95,7 +95,8 @@ impl TakeoverCheck<'_> {
                 break;
             };
             ranges.push(TimelineRange { timeline, from: doc.start_lsn, to });
-            (timeline, to) = (doc.parent, doc.fork_lsn);
+            timeline = doc.parent;
+            to = doc.fork_lsn;
         }
         Ok(ranges)
     }
@@ -112,7 +113,9 @@ impl TakeoverCheck<'_> {
         }
         let mut objects = fetch_ahead(self.access.clone(), slices);
         while let Some((slice, object)) = objects.try_next().await? {
-            let (log, is_write, mut is_found) = (Arc::clone(&self.writer.log), self.writer.is_client_write, false);
+            let log = Arc::clone(&self.writer.log);
+            let is_write = self.writer.is_client_write;
+            let mut is_found = false;
             let search = move || {
                 object.each::<Error>(|record| {
                     is_found |= match record.header.lsn {

@@ -69,7 +69,8 @@ pub(super) fn open(url: &BucketUrl, own: &EnvVariables) -> Result<BucketClient> 
             (store, warnings)
         }
         "gs" => {
-            let (from_env, set) = (GoogleCloudStorageBuilder::from_env, GoogleCloudStorageBuilder::with_config);
+            let from_env = GoogleCloudStorageBuilder::from_env;
+            let set = GoogleCloudStorageBuilder::with_config;
             let (builder, variables) = configured(own, &environment, "GOOGLE_", from_env, set);
             if let Some((name, endpoint)) = google_endpoint(&builder) {
                 check_endpoint(&endpoint).map_err(|what| url.invalid(format!("{name} {what}")))?;
@@ -82,7 +83,8 @@ pub(super) fn open(url: &BucketUrl, own: &EnvVariables) -> Result<BucketClient> 
             (prefixed(store.map_err(|e| url.invalid(credentials::explain_gs(&e)))?, url), warnings)
         }
         _ => {
-            let (from_env, set) = (MicrosoftAzureBuilder::from_env, MicrosoftAzureBuilder::with_config);
+            let from_env = MicrosoftAzureBuilder::from_env;
+            let set = MicrosoftAzureBuilder::with_config;
             let (builder, variables) = configured(own, &environment, "AZURE_", from_env, set);
             check_azure(&builder).map_err(|what| url.invalid(what))?;
             let (options, warnings) = client_options(variables, "AZURE_");

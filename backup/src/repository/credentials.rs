@@ -58,7 +58,8 @@ fn check_part(name: &str, text: Option<String>, url: &str) -> CheckResult {
 
 /// Returns the text of a response that has at most `max` bytes.
 pub(super) async fn read_body(body: HttpResponseBody, max: usize) -> std::result::Result<String, Cause> {
-    let (mut chunks, mut all) = (body.bytes_stream(), Vec::new());
+    let mut chunks = body.bytes_stream();
+    let mut all = Vec::new();
     while let Some(chunk) = chunks.try_next().await? {
         all.extend(chunk);
         if all.len() > max {
@@ -160,7 +161,8 @@ pub(super) fn s3(builder: AmazonS3Builder, options: ClientOptions, has_profile: 
     let mut provider =
         Arc::clone(builder.clone().with_http_connector(metadata::MetadataConnector).build()?.credentials());
     let value = |key| builder.get_config_value(&key);
-    let (path, agent) = (value(Key::ContainerCredentialsRelativeUri), value(Key::ContainerCredentialsFullUri));
+    let path = value(Key::ContainerCredentialsRelativeUri);
+    let agent = value(Key::ContainerCredentialsFullUri);
     let sts_region = value(Key::Region).filter(|_| value(Key::StsEndpoint).is_none());
     let checks = [
         ("StaticCredentialProvider", check_header("AWS_ACCESS_KEY_ID", value(Key::AccessKeyId))),

@@ -57,7 +57,8 @@ impl DirectoryStore {
 
     /// Whether an object or a prefix is really missing. Fails if a cache hides it.
     fn is_missing(&self, at: Option<&ObjectPath>) -> impl Future<Output = Result<bool>> + use<> {
-        let (root, below) = (self.root.clone(), PathBuf::from(at.map_or("", AsRef::as_ref)));
+        let root = self.root.clone();
+        let below = PathBuf::from(at.map_or("", AsRef::as_ref));
         on_disk(move || mount::is_missing(&root, &below))
     }
 

@@ -49,7 +49,8 @@ pub(crate) struct SharedTransferState {
 
 impl SharedTransferState {
     pub(crate) fn new(is_local: bool, max_rate: Option<u64>) -> Arc<Self> {
-        let (uploads, downloads) = (TransferLimiter::with(is_local, None), TransferLimiter::with(is_local, max_rate));
+        let uploads = TransferLimiter::with(is_local, None);
+        let downloads = TransferLimiter::with(is_local, max_rate);
         Arc::new(Self {
             uploads,
             downloads,

@@ -130,7 +130,8 @@ impl Access {
         records: RangeInclusive<Lsn>,
         max: usize,
     ) -> Result<(Vec<ListedObject>, UnknownNames)> {
-        let (in_order, (from, to)) = (epoch.has_sorted_log(), records.into_inner());
+        let in_order = epoch.has_sorted_log();
+        let (from, to) = records.into_inner();
         let is_past = |listed: &ListedObject| matches!(listed.name, ObjectName::Wal(name) if name.last >= to);
         let is_enough = |found: &mut Vec<ListedObject>| {
             if !in_order && found.len() >= 2 * max {
@@ -376,7 +377,8 @@ fn span_of_gaps(found: &[ListedObject], epoch: Epoch, from: Lsn) -> Option<Range
     };
     let mut objects: Vec<_> = found.iter().filter_map(records).collect();
     objects.sort_unstable();
-    let (mut next, mut span) = (from, None::<RangeInclusive<Lsn>>);
+    let mut next = from;
+    let mut span = None::<RangeInclusive<Lsn>>;
     for (first, last) in objects {
         if first > next {
             span = Some(span.map_or(next, |span| *span.start())..=first.prev());

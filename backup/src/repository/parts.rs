@@ -114,7 +114,8 @@ impl MultipartWriter {
         // This leaves time for a retry.
         let bytes = 2 * part.len() as u64;
         let sent = self.upload.put_part(part.into());
-        let (access, name) = (self.access.clone(), self.name);
+        let access = self.access.clone();
+        let name = self.name;
         Ok(async move { in_time(bytes, sent).await.map_err(|e| access.error("write", name, &e)) })
     }
 
@@ -241,7 +242,8 @@ impl Access {
             let mut parts = self.start_parts(name, true).await?;
             parts.send_all(vec![body].into()).await.map(|()| parts)
         };
-        let (mut racers, mut failed) = (Vec::new(), None);
+        let mut racers = Vec::new();
+        let mut failed = None;
         for sent in join_all((0..RACERS).map(send)).await {
             match sent {
                 Ok(parts) => racers.push(parts),

@@ -56,7 +56,8 @@ impl ScratchPrefix {
     /// # Errors
     /// An error of the store.
     pub async fn latency(&self) -> Result<[Duration; 2]> {
-        let (access, env) = (self.0.stored(true).await?, self.0.env());
+        let access = self.0.stored(true).await?;
+        let env = self.0.env();
         let mut uploads = [Duration::ZERO; 3];
         for time in &mut uploads {
             let started = env.clock.monotonic();
@@ -83,7 +84,8 @@ impl ScratchPrefix {
     /// The prefix cannot be listed, so it is not known what is left.
     pub async fn remove(&self) -> Result<(usize, Option<Error>)> {
         if let Location::Directory(dir) = &self.0.inner.location {
-            let (fs, dir) = (Arc::clone(&self.0.env().fs), dir.clone());
+            let fs = Arc::clone(&self.0.env().fs);
+            let dir = dir.clone();
             return blocking(move || match fs.remove_dir_all(&dir) {
                 Err(e) if fs.exists(&dir).unwrap_or(true) => Err(Error::io("remove", &dir)(e)),
                 _ => Ok((0, None)),
@@ -91,7 +93,8 @@ impl ScratchPrefix {
             .await;
         }
         let access = self.0.stored(false).await?;
-        let (mut left, mut refusal) = (list(&access, None).await?, None);
+        let mut left = list(&access, None).await?;
+        let mut refusal = None;
         for _ in 0..REMOVALS_MAX {
             let Some(first) = left.first().map(|object| object.location.clone()) else { break };
             let deleted = access.store().delete_stream(stream::iter(left).map(|object| Ok(object.location)).boxed());

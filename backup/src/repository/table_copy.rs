@@ -147,7 +147,8 @@ async fn read_and_hash(
 ) -> Result<()> {
     let mut hash = blake3::Hasher::new();
     let read = {
-        let (access, name) = (access.clone(), *name);
+        let access = access.clone();
+        let name = *name;
         move |range: Range<u64>| {
             let access = access.clone();
             (range.end - range.start, async move { Ok((range.clone(), access.get_range(&name, range).await?)) })
@@ -182,7 +183,8 @@ mod tests {
     fn a_running_node_syncs_a_download_in_small_steps() {
         let part: Vec<u8> = (0..3 * SYNC_BYTES + 5).map(|n| (n % 251) as u8).collect();
         for (sync_policy, count) in [(SyncPolicy::AtEnd, 0), (SyncPolicy::Often, 6)] {
-            let (fs, path) = (SimFs::new(1), PathBuf::from("/table"));
+            let fs = SimFs::new(1);
+            let path = PathBuf::from("/table");
             let output =
                 DownloadFile { file: fs.open(&path, OpenMode::CreateNew).unwrap(), path: path.clone(), sync_policy };
             [0, part.len() as u64].into_iter().for_each(|offset| output.write(&part, offset).unwrap());

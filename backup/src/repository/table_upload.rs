@@ -40,7 +40,8 @@ pub(crate) async fn upload_table<F: Future<Output = ()>>(
     replace: bool,
     advance: impl Fn(u64) -> F,
 ) -> Result<()> {
-    let (files, table) = (files.clone(), *table);
+    let files = files.clone();
+    let table = *table;
     let open = blocking(move || Ok(Source::File(Arc::new(Mutex::new(files.open(&*fs, &table)?)))));
     upload(access, open, name, table.bytes, replace, advance).await
 }
@@ -150,7 +151,8 @@ impl TableReader {
             Source::Object(access, expected, hash) => {
                 let name = ObjectName::Table(*expected);
                 let part = access.reporting(access.get_range(&name, range).await).await?;
-                let (mut before, hashed) = (hash.clone(), part.clone());
+                let mut before = hash.clone();
+                let hashed = part.clone();
                 **hash = spawn_blocking(move || before.update(&hashed).clone()).await?;
                 if is_last && hash.finalize() != expected.0 {
                     access.report_damage(name).await;

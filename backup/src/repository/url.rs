@@ -132,7 +132,8 @@ pub(super) fn parse(text: &str) -> Result<RepositoryAddress> {
 
 fn bucket(url: &Url, options: &[(String, String)]) -> Result<BucketUrl> {
     let option = |name: &str| options.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
-    let (endpoint, region) = (option("endpoint"), option("region"));
+    let endpoint = option("endpoint");
+    let region = option("region");
     if url.host_str().is_none_or(|bucket| check_endpoint(&format!("https://host/{bucket}")).is_err()) {
         return Err(invalid(url, format!("it must name a bucket, as in {}://bucket/prefix", url.scheme())));
     }

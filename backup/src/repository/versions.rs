@@ -214,7 +214,8 @@ impl Repository {
 
     /// Asks the bucket what protects its objects. Returns `None` unless the store is S3.
     pub async fn protection(&self) -> Option<BucketProtection> {
-        let (versions, access) = (self.inner.versions.as_ref()?, self.stored(false).await.ok()?);
+        let versions = self.inner.versions.as_ref()?;
+        let access = self.stored(false).await.ok()?;
         let (versioning, lock_end) = futures::join!(
             with_timeout(HINT_TIMEOUT, versions.versioning()),
             with_timeout(HINT_TIMEOUT, versions.lock_end(ObjectName::Repo))

@@ -101,7 +101,8 @@ impl Destination {
 
 /// Creates the working directory `to` with links to the tables of the store in `from`, so that a restore need not download those.
 pub(crate) fn offer_tables(fs: &dyn Fs, from: &Path, to: &Path) -> Result<()> {
-    let (old, new) = (from.join("tables"), to.join("tables"));
+    let old = from.join("tables");
+    let new = to.join("tables");
     fs.create_dir_all(&new).map_err(Error::io("create", &new))?;
     write_atomic(fs, to, MARKER, b"")?;
     for name in fs.list(&old).map_err(Error::io("list", &old))? {
@@ -128,7 +129,8 @@ pub(crate) fn remove_replayed(fs: &dyn Fs, work: &Path, wanted: &[TableRef]) -> 
 
 pub(crate) fn has_hash(fs: &dyn Fs, path: &Path, blake3: [u8; 32]) -> bool {
     let Ok(file) = fs.open(path, OpenMode::Read) else { return false };
-    let (mut hash, mut part) = (blake3::Hasher::new(), vec![0; 1 << 20]);
+    let mut hash = blake3::Hasher::new();
+    let mut part = vec![0; 1 << 20];
     while let Ok(read) = file.read_at(&mut part, hash.count()) {
         match part.get(..read) {
             Some([]) | None => return hash.finalize() == blake3,

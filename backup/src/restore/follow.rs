@@ -209,7 +209,8 @@ impl ArchiveTail {
 
     /// Lists the log of each epoch from `next` on. A standby that is far behind gets a part of it.
     async fn list_all(&mut self, next: Lsn) -> Result<NextSlices> {
-        let (mut archive, access) = (self.load_epochs(next).await?, self.repository.access().await?);
+        let mut archive = self.load_epochs(next).await?;
+        let access = self.repository.access().await?;
         let listed = archive.list_ahead(&access, self.timeline, next..=Lsn::MAX, NAMES_AHEAD).await?;
         if listed < Lsn::MAX {
             let end = archived_lsn_with(&self.repository, self.cluster, self.timeline, Lsn::ZERO, &self.documents);

@@ -178,7 +178,8 @@ async fn with_fallback<'a, T>(
     options: &RestoreOptions,
     attempt: impl Fn(RestorePlan) -> BoxFuture<'a, Result<T>>,
 ) -> Result<(RestorePlan, T)> {
-    let (mut plan, mut unusable) = (plan.clone(), Vec::new());
+    let mut plan = plan.clone();
+    let mut unusable = Vec::new();
     loop {
         let error = match attempt(plan.clone()).await {
             Ok(restored) => return Ok((plan, restored)),
@@ -351,7 +352,8 @@ async fn destination_for(
 ) -> Result<Destination> {
     let tables = if options.instant { Vec::new() } else { plan.base.tables.clone() };
     let origin = format!("{} {}\n", plan.base.id, if options.instant { "instant" } else { "full" });
-    let (fs, dir) = (Arc::clone(&repository.env().fs), dir.to_owned());
+    let fs = Arc::clone(&repository.env().fs);
+    let dir = dir.to_owned();
     blocking(move || Destination::prepare(&*fs, &dir, &tables, &origin)).await
 }
 
@@ -364,7 +366,9 @@ impl<'a> Restore<'a> {
         destination: &Destination,
         options: &'a RestoreOptions,
     ) -> Self {
-        let (env, work, reused) = (repository.env(), destination.work.clone(), destination.reused.clone());
+        let env = repository.env();
+        let work = destination.work.clone();
+        let reused = destination.reused.clone();
         Self { repository, access, env, plan, dir, work, reused, options }
     }
 
@@ -421,7 +425,9 @@ impl<'a> Restore<'a> {
     }
 
     async fn replay_all(&self, env: Env, start: ReplayStart) -> Result<(Builder, u64)> {
-        let (work, engine, continues) = (self.work.clone(), self.options.engine.clone(), start.records > 0);
+        let work = self.work.clone();
+        let engine = self.options.engine.clone();
+        let continues = start.records > 0;
         let create = move |manifest: Option<&[u8]>| {
             // If the replay continues, the engine installs the same manifest again.
             if continues {

@@ -225,7 +225,8 @@ impl fmt::Display for RestorePlan {
         } else {
             writeln!(f, "  base      {} at LSN {} ({})", self.base.id, self.base.at.lsn, utc(self.base.at.ts))?;
         }
-        let (tables, objects) = (self.base.tables.len(), self.slices.len());
+        let tables = self.base.tables.len();
+        let objects = self.slices.len();
         if self.prefix.is_some() {
             let bytes: u64 = self.slices.iter().map(|p| p.bytes).sum();
             writeln!(

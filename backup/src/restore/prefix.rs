@@ -103,14 +103,18 @@ async fn build(
     let selection = unless_stopped(options, dir, BaseSelection::of(&access, &plan.base, &prefix)).await?;
     // No later restore continues this replay, because it lacks other keys.
     let origin = format!("keys {:016x}\n", env.rng.next_u64());
-    let (fs, target, whole) = (Arc::clone(&env.fs), dir.to_owned(), selection.whole.clone());
+    let fs = Arc::clone(&env.fs);
+    let target = dir.to_owned();
+    let whole = selection.whole.clone();
     let destination = blocking(move || Destination::prepare(&*fs, &target, &whole, &origin)).await?;
     let restore = Restore::new(repository, &access, plan, dir, &destination, options);
     let bytes = unless_stopped(options, dir, restore.fetch_selection(&selection)).await?;
 
     let tables: Vec<_> = selection.sizes().map(|table| table.id.0).collect();
     let BaseSelection { manifest, parts, read_bytes, .. } = selection;
-    let (store_env, work, engine) = (env.clone(), destination.work.clone(), options.engine.clone());
+    let store_env = env.clone();
+    let work = destination.work.clone();
+    let engine = options.engine.clone();
     let create = move |manifest: Option<&[u8]>| {
         let excerpt = Excerpt::create(store_env, &work, &engine, manifest, &tables, &prefix)?;
         parts.iter().try_for_each(|(table, _)| excerpt.verify(table.id.0))?;
@@ -134,19 +138,23 @@ impl Restore<'_> {
     }
 
     async fn fetch_parts(&self, table: TableRef, needed: &[Range<u64>], advance: &(impl Fn(u64) + Sync)) -> Result<()> {
-        let (fs, path) = (Arc::clone(&self.env.fs), table_path(&self.work, table.id.0));
+        let fs = Arc::clone(&self.env.fs);
+        let path = table_path(&self.work, table.id.0);
         let new = path.clone();
         let file = blocking(move || fs.open(&new, OpenMode::CreateNew).map_err(Error::io("create", &new))).await?;
         let mut reads = Vec::new();
         for Range { start, end } in needed.iter().cloned() {
             reads.extend(ranges(end - start).map(|range| {
-                let (access, range) = (self.access.clone(), start + range.start..start + range.end);
+                let access = self.access.clone();
+                let range = start + range.start..start + range.end;
                 (range.end - range.start, async move { Ok((range.start, read_range(&access, &table, range).await?)) })
             }));
         }
         let mut parts = self.access.transfers().downloads.in_order(reads.into_iter());
         while let Some((offset, part)) = parts.try_next().await? {
-            let (file, path, bytes) = (Arc::clone(&file), path.clone(), part.len() as u64);
+            let file = Arc::clone(&file);
+            let path = path.clone();
+            let bytes = part.len() as u64;
             blocking(move || file.write_all_at(&part, offset).map_err(Error::io("write", &path))).await?;
             advance(bytes);
         }

@@ -50,7 +50,8 @@ impl Recovery {
 
 /// Leaves the record in the restored directory. A restore must not fail because of it.
 pub(super) async fn leave(env: &Env, dir: &Path, recovery: Recovery) {
-    let (fs, dir) = (Arc::clone(&env.fs), dir.to_owned());
+    let fs = Arc::clone(&env.fs);
+    let dir = dir.to_owned();
     if let Err(error) = blocking(move || recovery.leave_in(&*fs, &dir)).await {
         tracing::warn!(%error, "the restore leaves no record of its target");
     }

@@ -54,7 +54,8 @@ impl Restore<'_> {
         create: impl FnOnce(Option<&[u8]>) -> Result<S> + Send + 'static,
     ) -> Result<(S, u64)> {
         let ReplayStart { manifest, position, records, slices } = start;
-        let (plan, cluster) = (self.plan, self.plan.cluster);
+        let plan = self.plan;
+        let cluster = self.plan.cluster;
         let last = if planted(Bug::RestoreStopsEarly) { plan.landing_lsn.prev() } else { plan.landing_lsn };
         let mut working = spawn_blocking(move || {
             let replayer = Replayer { cluster, last, store: create(manifest.as_deref())?, records };
@@ -87,7 +88,8 @@ async fn next_chunk(
     objects: &mut (impl Stream<Item = Result<(LogSlice, WalObject)>> + Unpin),
     bytes: usize,
 ) -> Result<Vec<(LogSlice, WalObject)>> {
-    let (mut chunk, mut size) = (Vec::new(), 0);
+    let mut chunk = Vec::new();
+    let mut size = 0;
     while size <= bytes
         && let Some((slice, object)) = objects.try_next().await?
     {

@@ -46,7 +46,9 @@ impl ReplayStart {
 impl Restore<'_> {
     /// Returns where the interrupted replay has ended. If it cannot be continued, removes what it has written.
     pub(super) async fn resume(&self, env: &Env) -> Result<Option<ReplayStart>> {
-        let (env, work, engine) = (env.clone(), self.work.clone(), self.options.engine.clone());
+        let env = env.clone();
+        let work = self.work.clone();
+        let engine = self.options.engine.clone();
         let fs = Arc::clone(&self.env.fs);
         let base: BTreeSet<_> = self.plan.base.tables.iter().map(|t| t.id.0).collect();
         let flushed = blocking(move || match Tree::open(env, &work, &engine) {
@@ -67,7 +69,9 @@ impl Restore<'_> {
             _ => None,
         };
         if start.is_none() {
-            let (fs, work, wanted) = (Arc::clone(&self.env.fs), self.work.clone(), self.plan.base.tables.clone());
+            let fs = Arc::clone(&self.env.fs);
+            let work = self.work.clone();
+            let wanted = self.plan.base.tables.clone();
             blocking(move || remove_manifest(&*fs, &work).and_then(|()| remove_replayed(&*fs, &work, &wanted))).await?;
         }
         Ok(start)

@@ -95,7 +95,8 @@ impl DeleteSeries {
         let is_adjacent = !self.is_separated && !self.has_parts && self.first.is_bulk();
         let belongs = is_part || (is_adjacent && write.is_many());
         if belongs {
-            (self.first, self.has_parts) = (write.clone(), is_part);
+            self.first = write.clone();
+            self.has_parts = is_part;
         }
         self.is_separated = !belongs;
         belongs

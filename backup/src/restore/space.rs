@@ -29,7 +29,8 @@ impl Restore<'_> {
     }
 
     pub(super) async fn check_free(&self, needed: u64, when: &str) -> Result<()> {
-        let (fs, work) = (Arc::clone(&self.env.fs), self.work.clone());
+        let fs = Arc::clone(&self.env.fs);
+        let work = self.work.clone();
         // Some file systems do not say how much space is free.
         let free = spawn_blocking(move || fs.free_bytes(&work).ok()).await?;
         let Some(free) = free.filter(|free| *free < needed) else { return Ok(()) };

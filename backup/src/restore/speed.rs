@@ -37,7 +37,8 @@ const TRIAL_SPACE_PART: u64 = 16;
 
 /// Returns the run of at most [`SAMPLE_OBJECTS`] consecutive slices with the most bytes.
 fn densest(slices: &[LogSlice]) -> &[LogSlice] {
-    let (mut sum, mut best) = (0u64, (0, 0));
+    let mut sum = 0u64;
+    let mut best = (0, 0);
     for (at, slice) in slices.iter().enumerate() {
         let first = (at + 1).saturating_sub(SAMPLE_OBJECTS);
         sum = sum + slice.bytes - first.checked_sub(1).and_then(|left| slices.get(left)).map_or(0, |left| left.bytes);
@@ -76,7 +77,8 @@ pub fn try_out<'a>(
     dir: &'a Path,
 ) -> BoxFuture<'a, Result<RestoreTime>> {
     Box::pin(async move {
-        let (access, env) = (repository.access().await?, repository.env());
+        let access = repository.access().await?;
+        let env = repository.env();
         let free = env.fs.free_bytes(dir).unwrap_or(u64::MAX) / TRIAL_SPACE_PART;
         let enough = ((reading.download_rate * TRIAL_SECONDS) as u64).min(TRIAL_BYTES_MAX).min(free).max(1);
         let speed = restore_sample(&access, env, plan, enough, dir, &Options::default()).await?;
@@ -129,7 +131,8 @@ async fn restore_sample(
 
 /// Downloads tables into `dir` and removes them again. Returns the time of the download.
 async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -> Result<Duration> {
-    let (fs, path) = (Arc::clone(&env.fs), dir.join("tables"));
+    let fs = Arc::clone(&env.fs);
+    let path = dir.join("tables");
     blocking(move || fs.create_dir_all(&path).map_err(Error::io("create", &path))).await?;
     let started = env.clock.monotonic();
     let downloads = tables.iter().map(|t| async move {
@@ -146,7 +149,8 @@ async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -
     });
     stream::iter(downloads.collect::<Vec<_>>()).buffer_unordered(TABLES_MAX).try_collect::<()>().await?;
     let time = env.clock.monotonic().saturating_sub(started);
-    let (fs, path) = (Arc::clone(&env.fs), dir.join("tables"));
+    let fs = Arc::clone(&env.fs);
+    let path = dir.join("tables");
     blocking(move || fs.remove_dir_all(&path).map_err(Error::io("remove", &path))).await?;
     Ok(time)
 }

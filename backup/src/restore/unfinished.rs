@@ -43,7 +43,8 @@ impl<'a> UnfinishedRestore<'a> {
     /// Replays what was archived since the last plan.
     pub(crate) async fn read_on(self) -> Result<Self> {
         let Self { repository, options, dir, store, destination, .. } = self;
-        let (mut plan, access) = (plan_latest(repository, Some(&self.plan)).await?, repository.access().await?);
+        let mut plan = plan_latest(repository, Some(&self.plan)).await?;
+        let access = repository.access().await?;
         // Only the download has met the objects that are unusable.
         plan.problems.retain(|problem| !self.plan.problems.contains(problem));
         plan.problems.extend(self.plan.problems);

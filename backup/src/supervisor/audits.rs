@@ -190,7 +190,8 @@ impl AuditScheduler {
     }
 
     fn report(&self, AuditResult { repaired, damage, size }: AuditResult, began: CommitTs) {
-        let (url, now) = (self.repository.url(), self.repository.env().clock.wall());
+        let url = self.repository.url();
+        let now = self.repository.env().clock.wall();
         let mut checked = self.status.lock();
         let mut losses = Vec::new();
         if !repaired.is_empty() {
@@ -220,6 +221,8 @@ impl AuditScheduler {
             checked.intact_at = Some(began);
         }
         checked.size = size;
-        (checked.at, checked.error, checked.damage) = (Some(now), None, damage);
+        checked.at = Some(now);
+        checked.error = None;
+        checked.damage = damage;
     }
 }

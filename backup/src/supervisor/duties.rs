@@ -38,7 +38,8 @@ pub(super) struct DutyRunner<'a> {
 
 impl<'a> DutyRunner<'a> {
     pub(super) fn new(owner: &'a Supervisor, host: &'a dyn SupervisorHost) -> Self {
-        let (record, newest) = (owner.fence.record().clone(), owner.bases.borrow().newest().cloned());
+        let record = owner.fence.record().clone();
+        let newest = owner.bases.borrow().newest().cloned();
         // Both are due after a base backup. A time in the future comes from a wrong clock.
         let time_left = |last_us: u64, interval, is_inherited| match owner.now().0.checked_sub(last_us) {
             Some(age_us) if newest.as_ref().map_or(is_inherited, |base| base.created_us <= last_us) => {
@@ -52,8 +53,14 @@ impl<'a> DutyRunner<'a> {
         let is_same = owner.upkeep.keep.as_ref().is_some_and(|keep| keep.to_string() == record.last_policy());
         let next_prune = Instant::now()
             + time_left(if is_same { record.pruned_us } else { 0 }, PRUNE_INTERVAL, owner.upkeep.is_embedded);
-        let (no_prunes, pruning) = Default::default();
-        Self { owner, host, next_prune: next_prune.into(), no_prunes, pruning, audited: newest.into() }
+        Self {
+            owner,
+            host,
+            next_prune: next_prune.into(),
+            no_prunes: Default::default(),
+            pruning: Default::default(),
+            audited: newest.into(),
+        }
     }
 
     fn newest(&self) -> Option<BaseInfo> {
@@ -124,7 +131,8 @@ impl<'a> DutyRunner<'a> {
         let bases = bases.borrow().clone();
         let since = bases.newest().map_or(Lsn::MAX, |base| base.lsn);
         let epochs = source.store.tree().epoch_history().iter().rev().take_while(|(_, start)| *start > since).count();
-        let (is_damaged, now_us) = (audits.needs_base(), self.owner.now().0);
+        let is_damaged = audits.needs_base();
+        let now_us = self.owner.now().0;
         due(
             &upkeep.schedule,
             &DueFacts { bases, epochs, is_damaged, now_us, prediction: self.host.prediction(), rto: upkeep.rto },
@@ -219,9 +227,11 @@ impl<'a> DutyRunner<'a> {
         let is_due =
             self.newest().is_some() && Instant::now() >= *self.next_prune.lock() && !self.no_prunes.is_cancelled();
         let Some(keep) = self.owner.upkeep.keep.clone().filter(|_| is_due) else { return };
-        let (repository, fence) = (self.owner.source.repository.clone(), Arc::clone(&self.owner.fence));
+        let repository = self.owner.source.repository.clone();
+        let fence = Arc::clone(&self.owner.fence);
         let own = self.owner.source.store.identity();
-        let (stop, pruning) = (self.no_prunes.clone(), Arc::clone(&self.pruning).lock_owned().await);
+        let stop = self.no_prunes.clone();
+        let pruning = Arc::clone(&self.pruning).lock_owned().await;
         let pruned = detach(async move {
             let _held = pruning;
             fence.check().await?;

@@ -95,7 +95,8 @@ mod tests {
 
     #[test]
     fn a_failure_counts_if_it_is_permanent_or_repeats_and_ends_with_a_success() {
-        let (passing, permanent) = (Error::PinLost("r".into()), Error::CannotDelete("r".into()));
+        let passing = Error::PinLost("r".into());
+        let permanent = Error::CannotDelete("r".into());
         let waiting = Error::InUse { url: "r".into(), purpose: "a restore".into() };
         let mut failures = DutyFailures::default();
         for (step, (error, count)) in [

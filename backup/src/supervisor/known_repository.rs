@@ -167,7 +167,8 @@ pub(super) async fn send_heartbeats(store: &Arc<Store>, epoch: Epoch, repository
             Err(_) if at >= store.log().last().lsn => {}
             _ => continue,
         }
-        let (store, name) = (Arc::clone(store), RepositoryRole::First(repository).short_name());
+        let store = Arc::clone(store);
+        let name = RepositoryRole::First(repository).short_name();
         if let Ok(Err(error)) = spawn_blocking(move || touch(&store, epoch, name)).await {
             tracing::debug!(%error, "cannot write a record for the archive");
         }
@@ -182,7 +183,8 @@ mod tests {
     fn a_repository_is_known_by_its_url_with_its_endpoint() {
         crate::repository::client::install_crypto_provider();
         let repository = Repository::open("s3://b/p?endpoint=http://127.0.0.1:1&region=eu").unwrap();
-        let (first, copy) = (RepositoryRole::First(&repository), RepositoryRole::Copy(&repository));
+        let first = RepositoryRole::First(&repository);
+        let copy = RepositoryRole::Copy(&repository);
         for (role, names, expected) in [
             (first, &[][..], PriorUse::None),
             (first, &["first s3://b/p?region=us&endpoint=http://127.0.0.1:1/", "s3://b/p"], PriorUse::Certain),

@@ -227,7 +227,8 @@ impl Supervisor {
             *self.audits.base.lock() = Some(BaseRef::from(&base));
             let needs_prune = !self.is_new_database();
             let mut record = self.fence.record();
-            (record.base, record.audited_us) = (Some(BaseRef::from(&base)), 0);
+            record.base = Some(BaseRef::from(&base));
+            record.audited_us = 0;
             record.pruned_us = if needs_prune { 0 } else { record.pruned_us };
             drop(record);
             self.note(Duty::Base, None);
@@ -250,7 +251,8 @@ impl Supervisor {
 
     /// Audits the repository now, unless this writer is fenced.
     pub async fn audit(&self) {
-        let (archived, uploaded) = (self.archived.get(), self.status().uploaded);
+        let archived = self.archived.get();
+        let uploaded = self.status().uploaded;
         if archived > Lsn::ZERO && !matches!(self.fence.check().await, Err(Error::Fenced(_))) {
             let before = self.audits.status().at;
             self.audits.run(archived).await;
@@ -379,7 +381,8 @@ impl Supervisor {
     async fn bridge_gap(&self, host: &dyn SupervisorHost, tried: Option<Position>) -> Option<Position> {
         // Continue with the last applied record, so that the archiver can upload an object immediately. A later writer
         // continues after this object, so the gap need not be accepted again.
-        let (store, log) = (&self.source.store, Arc::clone(self.source.store.log()));
+        let store = &self.source.store;
+        let log = Arc::clone(self.source.store.log());
         let after = Some(store.applied().get().prev()).filter(|after| tried.is_none_or(|tried| tried.lsn < *after))?;
         self.source.retention.reset(store, after);
         let after = blocking(move || log.position_at(after)).await.ok()??;
@@ -415,7 +418,8 @@ impl Supervisor {
 
     /// Adds the stored settings to the owner's record, and uploads that if it has changed.
     async fn save(&self) {
-        let (store, timeline) = (Arc::clone(&self.source.store), self.source.writer.timeline);
+        let store = Arc::clone(&self.source.store);
+        let timeline = self.source.writer.timeline;
         let stored = spawn_blocking(move || of_store::system_value(&store, KEY)).await.ok().flatten();
         // Restored data has those of the moment that was restored, until its writer stores its own.
         let is_own = |s: SettingsRecord| s.timeline == timeline.0 && s.values.contains_key(REPOSITORY);

@@ -81,7 +81,8 @@ fn replicated_decision(store: &Store) -> Option<Recovery> {
 /// Returns the write with which a new primary replicates that record, if only its directory has it. Any node can then complete it.
 #[must_use]
 pub fn decision_record(store: &Store) -> Option<Batch> {
-    let (own, mut batch) = (store.identity(), Batch::new());
+    let own = store.identity();
+    let mut batch = Batch::new();
     let left = Recovery::left_in(&*store.env().fs, store.dir())
         .filter(|left| left.cluster == own.cluster && left.parent != own.timeline)?;
     let json = serde_json::to_vec(&Recovery { timeline: own.timeline, ..left }).ok()?;
@@ -153,7 +154,8 @@ pub(super) async fn upload_checkpoint(
 ) -> Result<BaseInfo> {
     let scratch = store.dir().join(SCRATCH_DIR);
     let dir = scratch.join(format!("base-{:016x}", store.env().rng.next_u64()));
-    let (from, at) = (Arc::clone(store), dir.clone());
+    let from = Arc::clone(store);
+    let at = dir.clone();
     let checkpoint = blocking(move || {
         from.env().fs.create_dir_all(&scratch).map_err(Error::io("create", &scratch))?;
         Ok::<_, Error>(from.checkpoint(&at)?)

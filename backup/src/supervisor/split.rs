@@ -41,7 +41,8 @@ impl ArchiveSource {
         stop: &'a CancellationToken,
     ) -> BoxFuture<'a, Lsn> {
         Box::pin(async move {
-            let (saved, fenced_us) = (Watermark::default(), self.store.time().0);
+            let saved = Watermark::default();
+            let fenced_us = self.store.time().0;
             let saving = async {
                 while let Err(error) = self.save(owned, fenced_us, is_client_write, &saved, stop).await {
                     tracing::warn!(%error, "cannot save the writes of this fenced cluster");
@@ -79,11 +80,14 @@ impl ArchiveSource {
         // It ends with the last write, so an idle cluster uploads nothing.
         let writes = Self { committed: Watermark::default(), writer: self.writer.fenced(), ..self.clone() };
         let mut archiver = writes.archiver(saved, None, None).await;
-        let (mut searched, mut is_split) = (end.unwrap_or_default(), false);
+        let mut searched = end.unwrap_or_default();
+        let mut is_split = false;
         loop {
             let is_last =
                 !matches!(stop.run_until_cancelled(self.committed.reached(searched.next())).await, Some(Ok(_)));
-            let (log, committed, mut last) = (Arc::clone(&self.log), self.committed.get(), None);
+            let log = Arc::clone(&self.log);
+            let committed = self.committed.get();
+            let mut last = None;
             let search = move || {
                 find_record(&*log, searched.max(log.start()?.lsn), committed, |record| {
                     last = is_client_write(record).then_some(record.header).or(last);
@@ -110,7 +114,8 @@ impl ArchiveSource {
 
     /// Returns the time of this cluster from which its successor has accepted writes, or 0 if that is not known.
     async fn takeover_us(&self, stop: &CancellationToken) -> Result<u64> {
-        let (end, documents) = (Instant::now() + RECORD_TIMEOUT, DocumentCache::default());
+        let end = Instant::now() + RECORD_TIMEOUT;
+        let documents = DocumentCache::default();
         loop {
             match self.find_takeover_us(&documents).await? {
                 None if Instant::now() < end && !stop.is_cancelled() => sleep(RECORD_PAUSE).await,

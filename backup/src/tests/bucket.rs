@@ -226,7 +226,8 @@ async fn a_create_outlasts_a_second_of_conflicts() {
     let bucket = Bucket::start();
     let store = Arc::clone(in_bucket(&bucket, "p").stored(false).await.unwrap().store());
     let repository = Repository::in_store(store, "s3://bucket/p", Env::real(), RetryPolicy::default(), None);
-    let (clock, first_attempts) = (Env::real().clock, Mutex::new(BTreeMap::new()));
+    let clock = Env::real().clock;
+    let first_attempts = Mutex::new(BTreeMap::new());
     bucket.answer(move |request| {
         let now = (request.method == "PUT").then(|| clock.monotonic())?;
         let is_early = now < *first_attempts.lock().entry(request.object()).or_insert(now) + Duration::from_secs(1);
@@ -251,7 +252,8 @@ async fn a_denied_read_names_the_right_to_list() {
 
 #[tokio::test]
 async fn the_used_lsn_needs_only_the_newest_base_backup() {
-    let (bucket, history) = (Bucket::start(), History::new().epoch(1, 20));
+    let bucket = Bucket::start();
+    let history = History::new().epoch(1, 20);
     let repository = in_bucket(&bucket, "p");
     archive_into(&repository, &history, WRITER).await;
     for lsn in [5, 10, 15] {

@@ -60,7 +60,8 @@ async fn a_copy_can_be_restored_wherever_it_is_interrupted_and_then_continues() 
     let restored = history.cut(35).timeline(3, T2, T1, 1000).epoch(3, 5);
     archive_into(&repository(&from), &restored.from(35), WriterId { timeline: T2, epoch: Epoch(3), ..primary(3) })
         .await;
-    let (mut was_restorable, before) = (false, contents(&from).await);
+    let mut was_restorable = false;
+    let before = contents(&from).await;
     for changes in 1.. {
         let to = FaultStore::new(1);
         to.retries.store(0, std::sync::atomic::Ordering::Relaxed);
@@ -232,7 +233,8 @@ async fn a_copy_that_has_lost_objects_gets_them_again() {
 #[tokio::test]
 async fn damage_in_the_source_does_not_stop_what_comes_after_it() {
     let (from, history) = source().await;
-    let (source, to) = (repository(&from), FaultStore::new(1));
+    let source = repository(&from);
+    let to = FaultStore::new(1);
     copy(&from, &to, CopyScope::Continue).await.unwrap();
     let history = history.epoch(2, 30);
     archive_into(&source, &history, primary(2)).await;
@@ -254,7 +256,8 @@ async fn damage_in_the_source_does_not_stop_what_comes_after_it() {
 async fn a_copy_refuses_itself_another_history_and_a_newer_timeline() {
     let (from, history) = source().await;
     assert!(matches!(copy(&from, &from, CopyScope::All).await, Err(Error::NoCopy { .. })));
-    let (other, to) = (FaultStore::new(1), FaultStore::new(1));
+    let other = FaultStore::new(1);
+    let to = FaultStore::new(1);
     let fork = history.cut(32).fork(2, 3);
     archive_into(&repository(&other), &fork, primary(2)).await;
     base(&repository(&other), &fork, 30, primary(2)).await;
@@ -269,7 +272,8 @@ async fn a_copy_refuses_itself_another_history_and_a_newer_timeline() {
 #[tokio::test]
 async fn a_copy_refuses_a_source_that_was_set_back() {
     let (from, history) = source().await;
-    let (set_back, to) = (FaultStore::new(1), FaultStore::new(1));
+    let set_back = FaultStore::new(1);
+    let to = FaultStore::new(1);
     copy(&from, &to, CopyScope::All).await.unwrap();
     let had = contents(&to).await;
     // It has fewer records than the copy, then other ones, and then more.
@@ -291,7 +295,8 @@ async fn a_copy_refuses_a_source_that_was_set_back() {
 #[tokio::test]
 async fn a_copy_keeps_both_restore_points_if_a_name_is_used_again() {
     let (from, _) = source().await;
-    let (source, to) = (repository(&from), FaultStore::new(1));
+    let source = repository(&from);
+    let to = FaultStore::new(1);
     for (base, scope) in source.bases().await.unwrap().into_iter().zip([CopyScope::All, CopyScope::Latest]) {
         source.create_restore_point("deploy", base.id).await.unwrap();
         copy(&from, &to, scope).await.unwrap();
@@ -310,7 +315,8 @@ async fn a_copy_keeps_both_restore_points_if_a_name_is_used_again() {
 async fn a_damaged_restore_point_hides_no_other_and_stops_no_base_backup() {
     for side in 0..2 {
         let (from, history) = source().await;
-        let (source, to) = (repository(&from), FaultStore::new(1));
+        let source = repository(&from);
+        let to = FaultStore::new(1);
         for (name, base) in ["bad", "good"].into_iter().zip(source.bases().await.unwrap()) {
             source.create_restore_point(name, base.id).await.unwrap();
         }

@@ -36,7 +36,8 @@ async fn login(bucket: &Bucket, repository: &Repository) -> Result<String, Strin
 
 #[tokio::test]
 async fn a_token_file_can_be_rewritten_with_any_content() {
-    let (bucket, dir) = (Bucket::start(), tempfile::tempdir().unwrap());
+    let bucket = Bucket::start();
+    let dir = tempfile::tempdir().unwrap();
     // The access key shows which token the agent has received.
     bucket.answer(|request| {
         let token = &request.headers["authorization"];
@@ -64,7 +65,8 @@ async fn a_token_file_can_be_rewritten_with_any_content() {
 
 #[tokio::test]
 async fn a_malformed_answer_of_an_agent_is_an_error_until_the_next_one() {
-    let (bucket, file) = (Bucket::start(), tempfile::NamedTempFile::new().unwrap());
+    let bucket = Bucket::start();
+    let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "token").unwrap();
     let repository = in_container(&bucket, file.path());
     for (answer, says) in [

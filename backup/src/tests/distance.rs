@@ -135,7 +135,9 @@ async fn a_long_listing_takes_few_round_trips_and_misses_nothing() {
     println!("seed {seed}");
     let rng = SeededRng::new(seed);
     let store = FarStore::default();
-    let (mut all, mut first, mut size) = (Vec::new(), 1, 10);
+    let mut all = Vec::new();
+    let mut first = 1;
+    let mut size = 10;
     for n in 0..12_000 {
         // The load changes while the archive grows.
         if n > 9_000 && n % 700 == 0 {
@@ -167,7 +169,8 @@ async fn a_listing_in_parts_finds_the_same_log_as_a_whole_one() {
     println!("seed {seed}");
     let rng = SeededRng::new(seed);
     let starts = [1, 1000 + rng.below(3000), 4000 + rng.below(50), 5000, 9000];
-    let (merged, lost) = (1 + rng.below(8500), 1 + rng.below(8999));
+    let merged = 1 + rng.below(8500);
+    let lost = 1 + rng.below(8999);
     let [parts, whole] = list_in_parts_and_whole(starts, merged..=merged + 499, lost).await;
     assert!(parts == whole);
 }
@@ -203,15 +206,18 @@ async fn list_in_parts_and_whole(
         }
     }
     let epochs = (1..5).zip(starts).map(|(epoch, start)| (Epoch(epoch), epoch_doc(T1, epoch, start))).collect();
-    let (empty, access) = (TimelineArchive { epochs, ..<_>::default() }, store.repository().access().await.unwrap());
+    let empty = TimelineArchive { epochs, ..<_>::default() };
+    let access = store.repository().access().await.unwrap();
     let records = |(slices, missing): (Vec<LogSlice>, Vec<crate::window::Missing>)| {
         let found =
             slices.into_iter().flat_map(|slice| (slice.from.0..=slice.to.0).map(move |lsn| (lsn, Some(slice.name))));
         found.chain(missing.into_iter().flat_map(|gap| (gap.first.0..=gap.last.0).map(|lsn| (lsn, None))))
     };
-    let (mut found, mut listed) = (BTreeMap::new(), Lsn::ZERO);
+    let mut found = BTreeMap::new();
+    let mut listed = Lsn::ZERO;
     while listed < Lsn::MAX {
-        let (mut part, from) = (empty.clone(), listed.next());
+        let mut part = empty.clone();
+        let from = listed.next();
         listed = part.list_ahead(&access, T1, from..=Lsn::MAX, LIST_PAGE).await.unwrap();
         // At most: less than a page from earlier epochs, two pages from the last one, and the merged object.
         assert!(listed >= from && part.objects.len() <= 3 * LIST_PAGE, "{from}: {} objects", part.objects.len());
@@ -236,7 +242,8 @@ async fn one_large_table_and_many_small_ones_travel_at_100_mb_a_second() {
         // Only count the time of the tables.
         let times = parking_lot::Mutex::new(Vec::new());
         create_base(&repository, &source, &WRITER, |_, _| times.lock().push(Instant::now())).await.unwrap();
-        let (times, total) = (times.into_inner(), count as u64 * bytes as u64);
+        let times = times.into_inner();
+        let total = count as u64 * bytes as u64;
         let rate = total as f64 / 1e6 / (times[times.len() - 1] - times[0]).as_secs_f64();
         assert!(rate > 100.0, "{count} tables went up at {rate} MB/s");
         let start = Instant::now();
@@ -257,7 +264,8 @@ async fn parallel_uploads_never_exceed_their_rate() {
     let dir = tempfile::tempdir().unwrap();
     let tables: Vec<_> = (0..30).map(|id| (id, vec![id as u8; if id == 9 { 11 << 20 } else { 200_000 }])).collect();
     let source = opaque_checkpoint(dir.path(), Position::default(), &tables);
-    let (start, bytes) = (Instant::now(), Arc::clone(&store.bytes));
+    let start = Instant::now();
+    let bytes = Arc::clone(&store.bytes);
     let check = move |_, _| assert!(megabytes_per_second(bytes.load(Ordering::Relaxed), start) <= 1.0);
     create_base(&repository, &source, &WRITER, check).await.unwrap();
     assert!(start.elapsed() < Duration::from_secs(20), "{:?}", start.elapsed());
@@ -287,10 +295,14 @@ async fn the_archive_carries_more_than_60_mb_a_second_and_is_read_as_fast() {
 
 /// Commits 100 records a second for ten seconds. Returns the number of objects, and the most records that were not archived.
 async fn archive_steadily(options: ArchiverOptions, is_awaited: bool) -> (u64, u64) {
-    let (store, log) = (FarStore::default(), MemoryLog::new(&History::new().epoch(1, 1001)));
-    let (committed, archived, hurry) = (Watermark::new(Lsn(1)), Watermark::default(), Arc::clone(&options.hurry));
+    let store = FarStore::default();
+    let log = MemoryLog::new(&History::new().epoch(1, 1001));
+    let committed = Watermark::new(Lsn(1));
+    let archived = Watermark::default();
+    let hurry = Arc::clone(&options.hurry);
     let archiver = Archiver::new(store.repository(), WRITER, log, committed.clone(), archived.clone(), options);
-    let (handle, stop) = (archiver.handle(), tokio_util::sync::CancellationToken::new());
+    let handle = archiver.handle();
+    let stop = tokio_util::sync::CancellationToken::new();
     let running = tokio::spawn(archiver.run(stop.clone()));
     archived.reached(Lsn(1)).await.unwrap();
     let mut lag = 0;

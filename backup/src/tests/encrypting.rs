@@ -211,7 +211,8 @@ async fn a_stray_document_with_keys_stops_writers_but_no_reader() {
 
 #[tokio::test]
 async fn older_keys_never_give_an_older_state() {
-    let (old, new) = (new_key(), new_key());
+    let old = new_key();
+    let new = new_key();
     let (store, history) = archived(Some(&old)).await;
     // The store keeps the old document, as one does that forbids deleting.
     store.die_after(1);

@@ -107,7 +107,8 @@ impl ObjectStore for FarStore {
             return found;
         }
         // The body takes its time after the head of the response.
-        let (mut found, store) = (found?, self.clone());
+        let mut found = found?;
+        let store = self.clone();
         let object_store::GetResultPayload::Stream(body) = found.payload else { unreachable!() };
         let body = async move { store.transfer(bytes).map(|()| body).await };
         found.payload = object_store::GetResultPayload::Stream(body.flatten_stream().boxed());
@@ -145,7 +146,8 @@ struct FarUpload {
 #[async_trait]
 impl MultipartUpload for FarUpload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
-        let (store, bytes) = (self.store.clone(), data.content_length() as u64);
+        let store = self.store.clone();
+        let bytes = data.content_length() as u64;
         let added = self.parts.put_part(data);
         async move { store.transfer(bytes).then(|()| added).await }.boxed()
     }

@@ -21,7 +21,8 @@ const JUMP: u64 = 1 << 32;
 const SECONDS_OF_A_MONTH: f64 = 30.0 * 86_400.0;
 
 async fn archive(bucket: &Bucket, history: &History, writer: WriterId, options: ArchiverOptions) {
-    let (log, committed) = (MemoryLog::new(history), Watermark::new(history.end().lsn));
+    let log = MemoryLog::new(history);
+    let committed = Watermark::new(history.end().lsn);
     let mut archiver = Archiver::new(in_bucket(bucket, "p"), writer, log, committed, Watermark::default(), options);
     drain(&mut archiver).await.unwrap();
 }
@@ -69,10 +70,12 @@ impl Standby {
 
 /// Archives a cluster that has had this many restores, and as many failovers since. Returns its log and its primary.
 async fn aged(bucket: &Bucket, incidents: u64) -> (History, WriterId) {
-    let (mut history, mut writer) = (History::new().epoch(1, 3), WRITER);
+    let mut history = History::new().epoch(1, 3);
+    let mut writer = WRITER;
     archive(bucket, &history, writer, options(1 << 20)).await;
     for n in 1..=incidents {
-        let (fork, timeline) = (history.end().lsn.0, TimelineId(0x100 + n));
+        let fork = history.end().lsn.0;
+        let timeline = TimelineId(0x100 + n);
         history = history.timeline(n + 1, timeline, writer.timeline, fork + JUMP).epoch(n + 1, 3).from(fork);
         writer = WriterId { timeline, ..primary(n + 1) };
         archive(bucket, &history, writer, options(1 << 20)).await;
@@ -91,7 +94,8 @@ async fn an_idle_standby_costs_at_most_15_dollars_a_month_and_gets_each_record_a
         let bucket = Bucket::start();
         let (mut history, writer) = aged(&bucket, incidents).await;
         let mut standby = Standby::caught_up(&bucket, writer.timeline, history.end()).await;
-        let (before, started) = (standby.port.requests().len(), tokio::time::Instant::now());
+        let before = standby.port.requests().len();
+        let started = tokio::time::Instant::now();
         for second in 0..120 {
             // An idle cluster shows that it is alive.
             if second % 30 == 0 {
@@ -111,7 +115,8 @@ async fn an_idle_standby_costs_at_most_15_dollars_a_month_and_gets_each_record_a
 async fn nodes_that_poll_read_the_documents_of_epochs_and_timelines_once() {
     let bucket = Bucket::start();
     let (history, writer) = aged(&bucket, 3).await;
-    let (repository, documents) = (in_bucket(&bucket, "p"), DocumentCache::default());
+    let repository = in_bucket(&bucket, "p");
+    let documents = DocumentCache::default();
     for is_first in [true, false] {
         let before = bucket.requests().len();
         let end = archived_lsn_with(&repository, CLUSTER, writer.timeline, history.end().lsn, &documents).await;
@@ -224,7 +229,8 @@ async fn a_standby_that_is_behind_has_many_requests_in_flight() {
     let history = History::new().epoch(1, 60);
     archive(&bucket, &history, WRITER, options(1)).await;
     // The first downloads are answered only when all of them have arrived.
-    let (arrived, all) = (std::sync::atomic::AtomicUsize::new(0), std::sync::Barrier::new(AT_ONCE));
+    let arrived = std::sync::atomic::AtomicUsize::new(0);
+    let all = std::sync::Barrier::new(AT_ONCE);
     bucket.answer(move |request| {
         if request.object().starts_with("p/wal/")
             && arrived.fetch_add(1, std::sync::atomic::Ordering::Relaxed) < AT_ONCE

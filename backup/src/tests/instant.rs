@@ -261,10 +261,12 @@ async fn each_node_has_its_own_restore_point_until_it_has_fetched_its_tables() {
 async fn a_base_backup_in_another_repository_has_the_tables_that_are_not_local() {
     let restored = Restored::new().await;
     let store = Arc::new(restored.open(&restored.remote()));
-    let (other, writer) = (FaultStore::new(2), WriterId { timeline: store.identity().timeline, ..WRITER });
+    let other = FaultStore::new(2);
+    let writer = WriterId { timeline: store.identity().timeline, ..WRITER };
     let base = of_store::create_base(&repository(&other), &writer, &store, |_, _| ()).await.unwrap();
     assert_eq!(base.uploaded_bytes, base.bytes);
-    let (before, after) = (names(&restored.bucket, "sst").await, names(&other, "sst").await);
+    let before = names(&restored.bucket, "sst").await;
+    let after = names(&other, "sst").await;
     assert!(before.iter().all(|table| after.contains(table)), "{before:?} {after:?}");
 }
 
@@ -277,7 +279,8 @@ struct Newcomer {
 
 impl Newcomer {
     async fn of(restored: &Restored, disk: u64) -> Self {
-        let (repository, dir) = (repository(&restored.bucket), restored.root.path().join(format!("node{disk}")));
+        let repository = repository(&restored.bucket);
+        let dir = restored.root.path().join(format!("node{disk}"));
         let base = plan(&repository, Target::Latest, None).await.unwrap().base;
         let manifest = fetch_manifest(&repository.access().await.unwrap(), &base).await.unwrap();
         Env::real().fs.create_dir_all(&dir.join("tables")).unwrap();
@@ -380,9 +383,11 @@ async fn the_reserved_space_goes_only_to_a_transfer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_list_of_tables_does_not_return_after_its_restore_point_is_gone() {
     let restored = Restored::new().await;
-    let (repository, dir) = (repository(&restored.bucket), Path::new("/data"));
+    let repository = repository(&restored.bucket);
+    let dir = Path::new("/data");
     for seed in 0..8 {
-        let (node, fs) = (Newcomer::of(&restored, 2).await, SimFs::new(seed));
+        let node = Newcomer::of(&restored, 2).await;
+        let fs = SimFs::new(seed);
         fs.prepare_dir(&dir.join("tables")).unwrap();
         let remote = node.base.link(&Env { fs: fs.clone(), ..Env::real() }, dir, &node.tables).await.unwrap();
         let _fetching = remote.fetch();
@@ -398,7 +403,9 @@ async fn the_list_of_tables_does_not_return_after_its_restore_point_is_gone() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_sync_of_the_list_of_tables_ends_the_process() {
     let restored = Restored::new().await;
-    let (node, fs, dir) = (Newcomer::of(&restored, 2).await, SimFs::new(1), Path::new("/data"));
+    let node = Newcomer::of(&restored, 2).await;
+    let fs = SimFs::new(1);
+    let dir = Path::new("/data");
     fs.prepare_dir(&dir.join("tables")).unwrap();
     let (fatal, mut ends) = tokio::sync::mpsc::channel(1);
     let env =
@@ -430,7 +437,8 @@ async fn a_missing_table_fails_the_restore() {
 #[tokio::test(flavor = "multi_thread")]
 async fn it_downloads_the_tables_instead_of_waiting_for_a_dead_prune() {
     let Restored { root, bucket, model } = Restored::new().await;
-    let (repository, dir) = (repository(&bucket), root.path().join("again"));
+    let repository = repository(&bucket);
+    let dir = root.path().join("again");
     drop(repository.pin_to_delete("a prune").await.unwrap());
     let options = RestoreOptions { engine: Options::tiny(), instant: true, ..RestoreOptions::default() };
     let latest = plan(&repository, Target::Latest, None).await.unwrap();

@@ -78,7 +78,8 @@ fn in_bucket(bucket: &Bucket, path: &str) -> Repository {
 /// Returns a repository like [`in_bucket`], with the credentials of `builder`. The bucket is also its metadata service.
 fn in_bucket_as(bucket: &Bucket, path: &str, builder: AmazonS3Builder) -> Repository {
     crate::repository::client::install_crypto_provider();
-    let (url, endpoint) = (format!("s3://bucket/{path}"), bucket.endpoint());
+    let url = format!("s3://bucket/{path}");
+    let endpoint = bucket.endpoint();
     let (store, versions) = s3_with(builder.with_metadata_endpoint(&endpoint), &format!("{url}?endpoint={endpoint}"));
     let policy = RetryPolicy { retries: 0, ..RetryPolicy::default() };
     Repository::in_store(store, &url, mainstay_engine::Env::real(), policy, None).with_versions(versions)
@@ -138,7 +139,8 @@ async fn opaque_base(store: &Arc<FaultStore>, position: Position, writer: Writer
 
 /// Archives a whole history into any repository, in small objects.
 async fn archive_into(repository: &Repository, history: &History, writer: WriterId) {
-    let (log, committed) = (MemoryLog::new(history), Watermark::new(history.end().lsn));
+    let log = MemoryLog::new(history);
+    let committed = Watermark::new(history.end().lsn);
     drain(&mut Archiver::new(repository.clone(), writer, log, committed, Watermark::default(), options(300)))
         .await
         .unwrap();

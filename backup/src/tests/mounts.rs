@@ -43,7 +43,8 @@ async fn access(dir: &TempDir) -> Access {
 #[tokio::test(start_paused = true)]
 async fn a_fence_counts_as_soon_as_its_directory_has_the_name() {
     let dir = tempdir().unwrap();
-    let (access, path) = (access(&dir).await, |number| dir.path().join(ObjectName::Fence(number).to_string()));
+    let access = access(&dir).await;
+    let path = |number| dir.path().join(ObjectName::Fence(number).to_string());
     access.create(&ObjectName::Fence(1), "".into()).await.unwrap();
     assert!(is_newest(&access, 1).await.unwrap());
     std::os::unix::fs::symlink("nowhere", path(2)).unwrap();
@@ -64,7 +65,8 @@ async fn a_fence_counts_as_soon_as_its_directory_has_the_name() {
 async fn what_another_machine_has_created_never_counts_as_missing() {
     let dir = tempdir().unwrap();
     let mount = Mount::of(dir.path());
-    let (here, there) = (access(&mount.0).await, access(&dir).await);
+    let here = access(&mount.0).await;
+    let there = access(&dir).await;
     for number in [0, 1, 255, 256] {
         assert!(is_newest(&here, number).await.unwrap());
         there.create(&ObjectName::Fence(number + 1), "".into()).await.unwrap();
@@ -98,7 +100,8 @@ async fn a_repository_that_the_cache_hides_does_not_count_as_gone() {
 #[test]
 #[ignore = "needs bindfs and root"]
 fn a_database_that_is_fenced_from_another_machine_confirms_nothing() {
-    let (dir, data) = (tempdir().unwrap(), tempdir().unwrap());
+    let dir = tempdir().unwrap();
+    let data = tempdir().unwrap();
     let mounts = [Mount::of(dir.path()), Mount::of(dir.path())];
     let [(old, backups), _new] = [0, 1].map(|n| {
         let (db, backups) =

@@ -37,7 +37,8 @@ async fn upload(repository: &Repository, content: &[u8], replace: bool) -> Resul
     let dir = tempfile::tempdir().unwrap();
     let table = opaque_checkpoint(dir.path(), Position::default(), &[(1, content.to_vec())]).tables[0];
     let name = ObjectName::Table(ContentHash(table.blake3));
-    let (access, fs) = (repository.access().await?, Arc::clone(&repository.env().fs));
+    let access = repository.access().await?;
+    let fs = Arc::clone(&repository.env().fs);
     upload_table(&access, fs, &CheckpointFiles::detached(dir.path()), &name, &table, replace, |_| async {})
         .await
         .map(|()| name)
@@ -59,7 +60,8 @@ async fn a_log_object_in_parts_is_created_once() {
     let bucket = Bucket::start();
     bucket.set(Behavior { no_overwrite: true, ..Behavior::default() });
     let access = in_bucket(&bucket, "p").access().await.unwrap();
-    let (ours, theirs) = (Bytes::from(noise(1, LARGE)), Bytes::from(noise(2, LARGE)));
+    let ours = Bytes::from(noise(1, LARGE));
+    let theirs = Bytes::from(noise(2, LARGE));
     assert!(access.create_large(&log_name(), ours.clone()).await.unwrap() == CreateResult::Done);
     assert_eq!((access.parts_condition().await, log_parts(&bucket)), (ConditionalMultipartSupport::Enforced, 2));
     assert!(access.create_large(&log_name(), theirs).await.unwrap() == CreateResult::Exists(ours.clone()));

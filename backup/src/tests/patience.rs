@@ -34,7 +34,8 @@ struct World {
 }
 
 async fn archive(records: u64) -> Arc<FaultStore> {
-    let (store, history) = (FaultStore::new(1), History::new().epoch(1, records));
+    let store = FaultStore::new(1);
+    let history = History::new().epoch(1, records);
     archive_all(&store, &history, WRITER, 1).await;
     opaque_base(&store, history.position(3), WRITER).await;
     store
@@ -42,7 +43,8 @@ async fn archive(records: u64) -> Arc<FaultStore> {
 
 impl World {
     fn new(archive: &Arc<FaultStore>) -> Self {
-        let (store, stop) = (RefusingStore::new(archive), CancellationToken::new());
+        let store = RefusingStore::new(archive);
+        let stop = CancellationToken::new();
         let reports = Arc::new(Mutex::new(Vec::new()));
         let reported = Arc::clone(&reports);
         let report = move |e: &Error, _| reported.lock().push(e.to_string());
@@ -78,7 +80,8 @@ async fn a_restore_outlasts_ten_minutes_of_failures_after_any_request_and_says_w
     let archive = archive(8).await;
     for refusal in [SLOW_DOWN, EXPIRED, UNAUTHORIZED] {
         for good in 1.. {
-            let (world, started) = (World::new(&archive), Instant::now());
+            let world = World::new(&archive);
+            let started = Instant::now();
             world.fail_after(good, 10 * MINUTE, refusal);
             assert_eq!(download(&world.repository).await.unwrap(), 5, "after {good} requests");
             if started.elapsed() < MINUTE {
@@ -96,7 +99,8 @@ async fn a_restore_outlasts_ten_minutes_of_failures_after_any_request_and_says_w
 async fn the_wait_is_limited_and_ends_at_a_stop() {
     let archive = archive(300).await;
     for good in [1, 100] {
-        let (world, started) = (World::new(&archive), Instant::now());
+        let world = World::new(&archive);
+        let started = Instant::now();
         world.fail_after(good, 100 * MINUTE, SLOW_DOWN);
         // The second call does not wait again.
         for _ in 0..2 {
@@ -104,7 +108,8 @@ async fn the_wait_is_limited_and_ends_at_a_stop() {
         }
         assert!((15 * MINUTE..17 * MINUTE).contains(&started.elapsed()), "{:?}", started.elapsed());
 
-        let (world, started) = (World::new(&archive), Instant::now());
+        let world = World::new(&archive);
+        let started = Instant::now();
         world.fail_after(good, 100 * MINUTE, SLOW_DOWN);
         let stop = async {
             sleep(MINUTE).await;
@@ -114,14 +119,16 @@ async fn the_wait_is_limited_and_ends_at_a_stop() {
         assert!(started.elapsed() < MINUTE + Duration::from_millis(100), "{:?}", started.elapsed());
     }
     // Other reads succeed meanwhile.
-    let (world, started) = (World::new(&archive), Instant::now());
+    let world = World::new(&archive);
+    let started = Instant::now();
     world.store.refuse(|_, name| name.ends_with("0000009.wal").then_some(SLOW_DOWN));
     assert!(download(&world.repository).await.is_err() && started.elapsed() < 17 * MINUTE);
 }
 
 #[tokio::test(start_paused = true)]
 async fn nothing_waits_for_a_first_answer_a_missing_permission_a_pin_or_in_a_node() {
-    let (archive, started) = (archive(8).await, Instant::now());
+    let archive = archive(8).await;
+    let started = Instant::now();
     for refusal in [DENIED, SLOW_DOWN] {
         let world = World::new(&archive);
         world.fail_after(0, 10 * MINUTE, refusal);
@@ -159,7 +166,8 @@ async fn fewer_requests_run_after_failures_and_more_again_after_successes() {
 
 #[tokio::test(start_paused = true)]
 async fn the_pin_of_a_restore_keeps_prunes_away_again_after_an_outage() {
-    let (store, clock) = (archive(8).await, SimClock::new(mainstay_engine::CommitTs(1_000_000)));
+    let store = archive(8).await;
+    let clock = SimClock::new(mainstay_engine::CommitTs(1_000_000));
     let restoring = repository_with(&store, Env { clock: clock.clone(), ..Env::real() });
     let pin = restoring.pin_at_once("a test restores").await.unwrap();
     store.die_after(0);

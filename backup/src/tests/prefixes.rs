@@ -86,7 +86,9 @@ async fn restore(store: &Arc<FaultStore>, target: Target<'_>, prefix: &str, dir:
 #[tokio::test]
 async fn any_prefix_of_any_moment_is_exact_with_encryption() {
     let seed = mainstay_tasks::sim::seeds::one(1);
-    let (rng, store, mut world) = (SeededRng::new(seed), FaultStore::new(seed), World::default());
+    let rng = SeededRng::new(seed);
+    let store = FaultStore::new(seed);
+    let mut world = World::default();
     *store.key.lock().unwrap() = Some(crate::Key::generate().unwrap());
     let key = || format!("{:03}", rng.below(1000));
     for step in 1..=400 {
@@ -110,7 +112,8 @@ async fn any_prefix_of_any_moment_is_exact_with_encryption() {
     archive_all(&store, &world.history, primary(1), 20_000).await;
     let scratch = tempfile::tempdir().unwrap();
     for _ in 0..40 {
-        let (index, prefix) = (rng.below(400), key().split_at(rng.below(4) as usize).0.to_owned());
+        let index = rng.below(400);
+        let prefix = key().split_at(rng.below(4) as usize).0.to_owned();
         let (plan, keys) = restore(&store, Target::Lsn(Lsn(index + 1)), &prefix, &scratch.path().join("data")).await;
         let mut expected = world.states[index as usize].clone();
         expected.retain(|key, _| key.starts_with(&prefix));
@@ -122,7 +125,9 @@ async fn any_prefix_of_any_moment_is_exact_with_encryption() {
 
 /// Returns a repository with a log of 2 MB, and a base backup of it in one table.
 async fn one_large_table() -> (Arc<FaultStore>, World) {
-    let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+    let rng = SeededRng::new(1);
+    let store = FaultStore::new(1);
+    let mut world = World::default();
     for group in 0..4 {
         world.put(&rng, (0..10_000).map(|n| format!("{group}{n:04}")));
     }
@@ -168,7 +173,9 @@ async fn a_damaged_block_is_replaced_by_the_log_and_others_do_not_matter() {
 
 #[tokio::test]
 async fn overwritten_values_do_not_fill_the_disk() {
-    let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+    let rng = SeededRng::new(1);
+    let store = FaultStore::new(1);
+    let mut world = World::default();
     for step in 0..400 {
         world.put(&rng, (0..50).map(|n| format!("a/{}/{n}", step % 10)));
     }
@@ -176,7 +183,8 @@ async fn overwritten_values_do_not_fill_the_disk() {
     let scratch = tempfile::tempdir().unwrap();
     let (_, keys) = restore(&store, Target::Latest, "a/", scratch.path()).await;
     assert_eq!(data_of(&keys), world.data);
-    let (fs, tables) = (Env::real().fs, scratch.path().join("tables"));
+    let fs = Env::real().fs;
+    let tables = scratch.path().join("tables");
     let size = |name| fs.open(&tables.join(name), mainstay_engine::fs::OpenMode::Read).and_then(|file| file.len());
     let used: u64 = fs.list(&tables).unwrap().into_iter().filter_map(|name| size(name).ok()).sum();
     let result: usize = world.data.iter().map(|(key, value)| key.len() + value.len()).sum();
@@ -186,7 +194,9 @@ async fn overwritten_values_do_not_fill_the_disk() {
 #[tokio::test]
 async fn a_series_of_deletes_is_followed_across_a_base_backup() {
     for (is_separated, first) in [(false, Some(2)), (true, None)] {
-        let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+        let rng = SeededRng::new(1);
+        let store = FaultStore::new(1);
+        let mut world = World::default();
         world.put(&rng, (0..400).map(|n| format!("a/{n:03}")));
         world.back_up(&store, &Options::default()).await;
         world.delete("a/0", "a/1");
@@ -206,7 +216,9 @@ async fn a_series_of_deletes_is_followed_across_a_base_backup() {
 
 #[tokio::test]
 async fn the_marker_of_a_directory_is_not_chosen() {
-    let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+    let rng = SeededRng::new(1);
+    let store = FaultStore::new(1);
+    let mut world = World::default();
     world.put(&rng, ["a/", "a/1"].map(str::to_owned).into_iter());
     world.delete("a/", "a0");
     world.put(&rng, ["a/", "a/2"].map(str::to_owned).into_iter());
@@ -219,7 +231,9 @@ async fn the_marker_of_a_directory_is_not_chosen() {
 
 #[tokio::test]
 async fn a_later_delete_of_a_client_makes_before_name_the_targets() {
-    let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+    let rng = SeededRng::new(1);
+    let store = FaultStore::new(1);
+    let mut world = World::default();
     world.put(&rng, ["a/1", "b/1"].map(str::to_owned).into_iter());
     world.delete("a/", "a0");
     world.put(&rng, ["a/2", "a/3", "a/4"].map(str::to_owned).into_iter());
@@ -238,7 +252,9 @@ async fn a_later_delete_of_a_client_makes_before_name_the_targets() {
 #[tokio::test]
 async fn archived_keys_keep_each_moment_while_they_advance() {
     let seed = mainstay_tasks::sim::seeds::one(1);
-    let (rng, store, mut world) = (SeededRng::new(seed), FaultStore::new(seed), World::default());
+    let rng = SeededRng::new(seed);
+    let store = FaultStore::new(seed);
+    let mut world = World::default();
     for step in 1..=200 {
         match rng.below(10) {
             0 => world.delete("a/1", "a/3"),
@@ -270,7 +286,9 @@ async fn archived_keys_keep_each_moment_while_they_advance() {
 
 #[tokio::test]
 async fn before_tells_clients_from_links() {
-    let (rng, store, mut world) = (SeededRng::new(1), FaultStore::new(1), World::default());
+    let rng = SeededRng::new(1);
+    let store = FaultStore::new(1);
+    let mut world = World::default();
     let remove_two = |world: &mut World, first: u32, system: &dyn Fn(&mut Batch)| {
         world.write(|batch, _| {
             (first..first + 2).for_each(|n| _ = batch.delete(format!("a/{n}").as_bytes()).unwrap());

@@ -45,8 +45,16 @@ impl World {
         let clock = SimClock::new(CommitTs(1_000_000));
         let env = Env { clock: Arc::clone(&clock) as Arc<dyn Clock>, ..Env::real() };
         let repository = repository_with(&store, env);
-        let (tables, bases, points) = Default::default();
-        Self { store, clock, repository, history: History::new(), epoch: 1, tables, bases, points }
+        Self {
+            store,
+            clock,
+            repository,
+            history: History::new(),
+            epoch: 1,
+            tables: Default::default(),
+            bases: Default::default(),
+            points: Default::default(),
+        }
     }
 
     fn pass(&mut self, by: Duration) {
@@ -309,7 +317,8 @@ async fn the_pruned_start_of_a_timeline_is_not_missing_while_its_parent_stays() 
     let mut world = World::new(1);
     world.write(10).await;
     world.back_up(&SeededRng::new(1)).await.unwrap();
-    let (timeline, fork) = (TimelineId(0x72), world.history.end().lsn.0);
+    let timeline = TimelineId(0x72);
+    let fork = world.history.end().lsn.0;
     let child = world.history.clone().timeline(2, timeline, T1, fork + (1 << 32)).epoch(2, 20);
     let writer = WriterId { timeline, ..super::primary(2) };
     world.archive(&child.from(fork), writer).await;
@@ -409,7 +418,8 @@ const NO_SPACE: &str = "No space left on device (os error 28)";
 
 /// Refuses uploads of at least `bytes` until an object is deleted. A table or a manifest must not be deleted without a pin.
 fn fill(store: &RefusingStore, bytes: usize, refusal: &'static str) {
-    let (mut is_full, mut has_pin) = (true, false);
+    let mut is_full = true;
+    let mut has_pin = false;
     store.refuse(move |call, name| {
         match call {
             Call::Put(size) if is_full && size >= bytes => return Some(refusal),

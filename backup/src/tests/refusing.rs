@@ -51,8 +51,12 @@ pub(super) struct RefusingStore {
 impl RefusingStore {
     pub(super) fn new(inner: &Arc<FaultStore>) -> Self {
         let rule: Rule = Box::new(|_, _| None);
-        let (running, most) = Default::default();
-        Self { inner: Arc::clone(inner), rule: Arc::new(Mutex::new(rule)), running, most }
+        Self {
+            inner: Arc::clone(inner),
+            rule: Arc::new(Mutex::new(rule)),
+            running: Default::default(),
+            most: Default::default(),
+        }
     }
 
     /// Fails each request for which `rule` returns a message. It gets the name of the object or the prefix.
@@ -77,7 +81,8 @@ impl RefusingStore {
         prefix: Option<&Path>,
         names: BoxStream<'static, Result<ObjectMeta>>,
     ) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (store, prefix) = (self.clone(), prefix.cloned().unwrap_or_default());
+        let store = self.clone();
+        let prefix = prefix.cloned().unwrap_or_default();
         let admitted = async move {
             store.admit(Call::List, &prefix).await.map_or_else(|e| stream::iter([Err(e)]).boxed(), |()| names)
         };

@@ -53,8 +53,10 @@ async fn the_lost_writes_are_those_of_the_old_cluster_that_were_not_kept() {
 
 #[tokio::test]
 async fn the_history_reaches_the_copy_and_is_pruned() {
-    let (store, copy) = (FaultStore::new(1), FaultStore::new(2));
-    let (first, second) = (repository(&store), repository(&copy));
+    let store = FaultStore::new(1);
+    let copy = FaultStore::new(2);
+    let first = repository(&store);
+    let second = repository(&copy);
     let log = History::new().epoch(1, 10);
     opaque_base(&store, log.position(5), WRITER).await;
     archive_all(&store, &log, WRITER, 400).await;

@@ -84,7 +84,8 @@ async fn tables_that_were_damaged_meanwhile_are_not_used() {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("data");
         interrupt(&store, &plan, &dir, false).await;
-        let (fs, tables) = (Env::real().fs, root.path().join("data.restoring/tables"));
+        let fs = Env::real().fs;
+        let tables = root.path().join("data.restoring/tables");
         let of_base = |name: &String| plan.base.tables.iter().any(|t| name.starts_with(&format!("{:032x}", t.id.0)));
         for name in fs.list(&tables).unwrap().iter().filter(|name| of_base(name) == is_of_base) {
             fs.open(&tables.join(name), OpenMode::Write).unwrap().write_all_at(b"damage", 20).unwrap();

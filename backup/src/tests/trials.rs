@@ -97,7 +97,8 @@ async fn the_times_of_a_copy_do_not_count() {
 
 #[tokio::test]
 async fn a_copy_that_is_made_at_once_is_recognized_too() {
-    let (store, clock) = (FaultStore::new(1), SimClock::new(CommitTs(1_000_000)));
+    let store = FaultStore::new(1);
+    let clock = SimClock::new(CommitTs(1_000_000));
     let node = repository_with(&store, Env { clock: Arc::clone(&clock) as _, ..Env::real() });
     let pass = |time| (store.advance(time), clock.advance(time));
     let old = History::new().epoch(1, 10);

@@ -150,7 +150,8 @@ async fn an_accepted_gap_is_named_but_an_object_lost_beside_it_is_missing() {
 
 #[tokio::test]
 async fn a_gap_counts_only_if_a_second_listing_confirms_it() {
-    let (store, history) = (FaultStore::new(1), History::new().epoch(1, 400));
+    let store = FaultStore::new(1);
+    let history = History::new().epoch(1, 400);
     // The listings pretend that the log is being written, so the inventory must be older than the log.
     base(&repository(&store), &history, 1, primary(1)).await;
     archive_all(&store, &history, primary(1), 1).await;

@@ -273,7 +273,8 @@ impl Auditor {
             return Ok(false);
         };
         while prev.lsn < missing.last {
-            let (source, writer) = (Arc::clone(log), self.writer);
+            let source = Arc::clone(log);
+            let writer = self.writer;
             let object =
                 match blocking(move || read_object(&*source, &writer, prev, missing.last, OBJECT_BYTES, None)).await {
                     Ok(Some(object)) => object,

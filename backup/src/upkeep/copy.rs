@@ -190,7 +190,8 @@ impl Copier {
             };
             let known = catalog.timelines.keys().chain(copy.timelines.keys()).copied();
             let known = known.chain(catalog.unread_timelines()).collect();
-            let (from, to) = (from.clone(), to.clone());
+            let from = from.clone();
+            let to = to.clone();
             let newest_history = Mutex::default();
             let this = Self {
                 from,
@@ -241,7 +242,8 @@ impl Copier {
     /// Returns the timelines to copy before the chosen one, oldest first. One that is older than the newest in the copy would look
     /// as if it had been written after that began.
     fn older_timelines<'a>(&self, source: &'a Catalog, copy: &Catalog) -> Result<Vec<&'a TimelineDoc>> {
-        let (chosen, held) = (self.timeline(), copy.known_timelines());
+        let chosen = self.timeline();
+        let held = copy.known_timelines();
         let in_source = rank(source.beginnings());
         // The order in the copy, if it got all other timelines from now on.
         let mut all = copy.beginnings();
@@ -518,7 +520,8 @@ fn check_locations(from: &Repository, to: &Repository) -> Result<()> {
 
 /// Fails if both URLs name the same location.
 async fn check_distinct(from: &Repository, to: &Repository) -> Result<()> {
-    let (source, target) = (from.access().await?, to.access().await?);
+    let source = from.access().await?;
+    let target = to.access().await?;
     let name = ObjectName::Probe(new_ulid(to.env()));
     target.create(&name, Bytes::from_static(b"copy")).await?;
     let seen = source.size(&name).await;

@@ -226,7 +226,8 @@ impl Merger {
         self.start = Some(start);
         let mut merged = MergeStats::default();
         if self.run_from(&access, start, &mut merged).await? && start > Lsn::ZERO {
-            (self.start, self.from) = (Some(Lsn::ZERO), BTreeMap::new());
+            self.start = Some(Lsn::ZERO);
+            self.from = BTreeMap::new();
             self.run_from(&access, Lsn::ZERO, &mut merged).await?;
         }
         Ok(merged)

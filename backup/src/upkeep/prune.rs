@@ -174,7 +174,8 @@ async fn last_backup_time(repository: &Repository) -> Result<CommitTs> {
 
 /// Runs `work` in concurrent batches. An error cancels nothing that has begun, because that may be a deletion.
 async fn side_by_side<T>(work: Vec<impl Future<Output = Result<T>>>) -> Result<Vec<T>> {
-    let (mut work, mut done) = (work.into_iter(), Vec::new());
+    let mut work = work.into_iter();
+    let mut done = Vec::new();
     while work.len() > 0 {
         done.extend(join_all(work.by_ref().take(PARALLEL_READS)).await.into_iter().collect::<Result<Vec<_>>>()?);
     }
@@ -217,8 +218,17 @@ impl<'a> Sweep<'a> {
         if !catalog.problems.is_empty() {
             return Err(Error::Unreadable(catalog.problems.join("; ")));
         }
-        let (has_more, refusal, unrecorded) = Default::default();
-        Ok(Self { repository, access, catalog, logs, mode, store_time, has_more, refusal, unrecorded })
+        Ok(Self {
+            repository,
+            access,
+            catalog,
+            logs,
+            mode,
+            store_time,
+            has_more: Default::default(),
+            refusal: Default::default(),
+            unrecorded: Default::default(),
+        })
     }
 
     async fn run(self, policy: &RetentionPolicy, now: CommitTs, own: Option<TimelineId>) -> Result<PruneResult> {
@@ -266,9 +276,11 @@ impl<'a> Sweep<'a> {
     /// Decides what to keep. A database that starts on empty disks leaves a timeline each time. So this reads the log only of those
     /// timelines that would be deleted by their documents alone.
     async fn decide(&self, policy: &RetentionPolicy, now: CommitTs, own: Option<TimelineId>) -> Result<RetainedSet> {
-        let (catalog, since) = (&self.catalog, policy.used_since(now));
+        let catalog = &self.catalog;
+        let since = policy.used_since(now);
         let points = read_points(&self.access, catalog.repo.cluster).await?;
-        let (children, mut used) = (self.children()?, BTreeSet::from_iter(own));
+        let children = self.children()?;
+        let mut used = BTreeSet::from_iter(own);
         let mut continued = children.iter().map(|child| child.parent).filter(|parent| Some(*parent) != own).collect();
         let kept = decide(policy, now, catalog, &points, &used, &continued)?;
         let doomed =

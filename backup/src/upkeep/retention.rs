@@ -270,8 +270,17 @@ mod tests {
         let repo =
             RepoDoc { format: FORMAT, cluster: ClusterId(1), created_us: 0, hash: "blake3".into(), cipher: None };
         let timelines = timelines.iter().map(timeline).collect();
-        let (archives, written, problems) = Default::default();
-        Catalog { url: String::new(), repo, timelines, archives, bases, written, owner: None, problems, unread: None }
+        Catalog {
+            url: String::new(),
+            repo,
+            timelines,
+            archives: Default::default(),
+            bases,
+            written: Default::default(),
+            owner: None,
+            problems: Default::default(),
+            unread: None,
+        }
     }
 
     /// Pairs of a timeline and a day, or of a timeline and an LSN.

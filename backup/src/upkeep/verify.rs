@@ -272,7 +272,9 @@ impl Verifier {
 
     /// Checks that no document and no log object is missing, and counts the objects.
     async fn check_names(&mut self) -> Result<Names> {
-        (self.out, self.reported, self.sample_bytes) = Default::default();
+        self.out = Default::default();
+        self.reported = Default::default();
+        self.sample_bytes = Default::default();
         // The inventory names only what was there before the listings.
         let owner = self.read_inventory().await?;
         let timelines: Vec<TimelineDoc> = self
@@ -281,7 +283,9 @@ impl Verifier {
         let epochs: Vec<EpochDoc> = self
             .documents(ListingScope::Epochs, |d: &EpochDoc| (d.cluster, ObjectName::Epoch(d.timeline, d.epoch)))
             .await?;
-        let (mut bases, mut seen, listed) = (Vec::new(), HashSet::new(), self.list(ListingScope::Bases).await?);
+        let mut bases = Vec::new();
+        let mut seen = HashSet::new();
+        let listed = self.list(ListingScope::Bases).await?;
         self.report_lost_documents(&listed).await?;
         let count = |this: &mut Self, base: BaseDoc| {
             if this.inventory.accepted_objects.contains(&ObjectName::Base(base.id)) {
@@ -307,7 +311,8 @@ impl Verifier {
         for timeline in named.iter().filter(|t| !timelines.contains_key(t)) {
             self.report_missing(&ObjectName::Timeline(*timeline));
         }
-        let (mut logs, mut sampled_logs) = (BTreeMap::new(), BTreeMap::new());
+        let mut logs = BTreeMap::new();
+        let mut sampled_logs = BTreeMap::new();
         for timeline in named.into_iter().chain(timelines.keys().copied()).collect::<BTreeSet<_>>() {
             let sampled = self.out.objects_read;
             let log = self.list_log(timeline, archives.entry(timeline).or_default()).await?;
@@ -339,7 +344,8 @@ impl Verifier {
 
     /// Lists and counts the log objects of a timeline.
     async fn list_log(&mut self, timeline: TimelineId, archive: &TimelineArchive) -> Result<LogRanges> {
-        let (access, mut log) = (self.access.clone(), LogRanges::default());
+        let access = self.access.clone();
+        let mut log = LogRanges::default();
         let mut parts = access.list_in_parts(ListingScope::Log(timeline));
         while !log.is_full()
             && let Some((listed, unknown)) = parts.try_next().await?
@@ -448,7 +454,8 @@ impl Verifier {
         what: ListingScope,
         owner: impl Fn(&D) -> (ClusterId, ObjectName),
     ) -> Result<Vec<D>> {
-        let (listed, mut docs) = (self.list(what).await?, Vec::new());
+        let listed = self.list(what).await?;
+        let mut docs = Vec::new();
         self.read_documents(listed, owner, |_, doc| docs.push(doc)).await?;
         Ok(docs)
     }
@@ -460,7 +467,8 @@ impl Verifier {
         owner: impl Fn(&D) -> (ClusterId, ObjectName),
         mut take: impl FnMut(&mut Self, D),
     ) -> Result<()> {
-        let (access, parallel) = (self.access.clone(), parallel_reads(listed.iter().map(|l| l.bytes)));
+        let access = self.access.clone();
+        let parallel = parallel_reads(listed.iter().map(|l| l.bytes));
         let read = |l: ListedObject| {
             let access = &access;
             async move { (l.name, read_document::<D>(access, &l.name).await) }

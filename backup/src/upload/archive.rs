@@ -305,7 +305,8 @@ impl Archiver {
     async fn upload_rounds(&mut self, shutdown: &CancellationToken) -> Result<()> {
         let longest = if omits(OmittedRule::UploadInterval) { Duration::MAX } else { scaled(HEARTBEAT_INTERVAL) };
         let interval = self.options.interval.min(longest);
-        let (mut pause, mut reported) = (interval, String::new());
+        let mut pause = interval;
+        let mut reported = String::new();
         loop {
             let next = self.session.as_ref().map_or(Lsn(1), |r| r.end.lsn.next());
             let reached =
@@ -430,7 +431,8 @@ impl Archiver {
         let most =
             if session.access.is_local() { self.options.object_bytes.saturating_mul(LOCAL_GROWTH) } else { bytes };
         session.object_bytes = bytes.min(most).min(self.options.object_bytes_max).max(self.options.object_bytes);
-        (session.end, session.is_empty) = (header.end(), false);
+        session.end = header.end();
+        session.is_empty = false;
         session.pending = next;
         session.gap = None;
         Ok(StepResult::Archived(header))
@@ -548,7 +550,8 @@ impl Archiver {
 
     async fn read_object(&self, prev: Position, committed: Lsn, object_bytes: usize) -> Result<Option<PendingObject>> {
         let source = Arc::clone(&self.source);
-        let (writer, is_write) = (self.writer, self.options.observer.as_ref().map(|observer| observer.is_client_write));
+        let writer = self.writer;
+        let is_write = self.options.observer.as_ref().map(|observer| observer.is_client_write);
         blocking(move || read_object(&*source, &writer, prev, committed, object_bytes, is_write)).await
     }
 
@@ -605,7 +608,8 @@ impl Archiver {
         if let Some(end) = fence.and_then(Fence::take_end) {
             return Ok(Some(end));
         }
-        let (owner, documents) = (fence.map(|fence| fence.record().clone()), DocumentCache::default());
+        let owner = fence.map(|fence| fence.record().clone());
+        let documents = DocumentCache::default();
         let mut tail =
             EpochTailReader::open(access, self.writer.cluster, self.writer.timeline, owner.as_ref(), &documents)
                 .await?;

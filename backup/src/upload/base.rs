@@ -91,7 +91,9 @@ fn upload_base<'a>(
         let upload = |table: &TableFile| {
             let table = *table;
             let fs = Arc::clone(source.fs.as_ref().unwrap_or(&repository.env().fs));
-            let (access, advance, uploaded) = (&access, &advance, &uploaded);
+            let access = &access;
+            let advance = &advance;
+            let uploaded = &uploaded;
             async move {
                 let name = ObjectName::Table(ContentHash(table.blake3));
                 let paced = |bytes| repository.uploads().wait(bytes).map(move |()| advance(bytes));

@@ -111,7 +111,8 @@ impl Bench {
     fn restore_keys(&self, place: &str, bucket: &Bucket, bytes: f64, whole: Duration) -> anyhow::Result<()> {
         let middle = String::from_utf8(key(bytes as u64 / VALUE_BYTES as u64 / 2))?;
         let args = ["--to-latest", "--prefix", middle.split_at(middle.len() - 2).0];
-        let (earlier, start) = (bucket.requests().len(), Instant::now());
+        let earlier = bucket.requests().len();
+        let start = Instant::now();
         let (keys, _) = self.restore_from(&bucket.url(), &self.dir.path().join("keys"), &args)?;
         let taken = start.elapsed();
         ensure!(String::from_utf8(keys)?.lines().count() == 100, "the restore lacks keys");
@@ -179,7 +180,8 @@ fn extend_archive(dir: &Path, objects: u64) -> anyhow::Result<()> {
             let Position { epoch, lsn, chain, ts } = object.end();
             let header =
                 Header { kind: Kind::Batch, epoch, lsn: lsn.next(), ts: CommitTs(ts.0 + 1), session: 0, sequence: 0 };
-            let (mut batch, mut record) = (Batch::new(), Vec::new());
+            let mut batch = Batch::new();
+            let mut record = Vec::new();
             batch.put(&key(lsn.0), &value(lsn.0, VALUE_BYTES))?;
             encode(&mut record, chain, &header, |body| batch.encode(body));
             object.push(&Record::decode(&record)?)?;

@@ -299,9 +299,11 @@ async fn paced(client: Client, writer: u32, has_ended: Arc<AtomicBool>) -> anyho
 
 /// Reads the metrics ten times per second, in a thread. Returns the lag of the archive and the time of each request in microseconds.
 fn sample(http: &str, has_ended: &Arc<AtomicBool>) -> JoinHandle<anyhow::Result<(Histogram<u64>, Histogram<u64>)>> {
-    let (http, has_ended) = (http.to_owned(), Arc::clone(has_ended));
+    let http = http.to_owned();
+    let has_ended = Arc::clone(has_ended);
     tokio::task::spawn_blocking(move || {
-        let (mut lags, mut times) = (Histogram::new(3)?, Histogram::new(3)?);
+        let mut lags = Histogram::new(3)?;
+        let mut times = Histogram::new(3)?;
         while !has_ended.load(Ordering::Relaxed) {
             let start = Instant::now();
             let lag = metric(&http, "mainstay_archive_lag_seconds");

@@ -83,7 +83,9 @@ impl Shapes<'_> {
     /// Appends to each series in turn. A series that begins a new part loses its oldest one.
     fn series(&self, n: u64, random: &mut Random, buffer: &mut Vec<u8>) -> Result<()> {
         let part_len = self.cold_keys.div_ceil(3000);
-        let (series, part, item) = (n % SERIES, n / SERIES / part_len, n / SERIES % part_len);
+        let series = n % SERIES;
+        let part = n / SERIES / part_len;
+        let item = n / SERIES % part_len;
         let point = |part, item| HotKey::new(self.cold_keys / 2 + series, part, item);
         self.put(&point(part, item), n, random, buffer)?;
         let Some(oldest) = part.checked_sub(SERIES_PARTS).filter(|_| item == 0) else { return Ok(()) };

@@ -21,10 +21,12 @@ pub fn run(options: &Options, name: &str, dir: &Path) -> Result<Line> {
     drop(engine);
     let allocated_bytes = allocated_bytes(dir)?.max(while_open);
     let read_bytes = || system::read_bytes().unwrap_or_default();
-    let (before, start) = (read_bytes(), Instant::now());
+    let before = read_bytes();
+    let start = Instant::now();
     let engine = engines::open(name, dir, options.cache_mib)?;
     ensure!(engine.get(b"key", &mut |_| ())?, "the key is missing");
-    let (seconds, open_read_bytes) = (start.elapsed().as_secs_f64(), read_bytes() - before);
+    let seconds = start.elapsed().as_secs_f64();
+    let open_read_bytes = read_bytes() - before;
     Ok(Line {
         engine: name.to_owned(),
         workload: "one-key".to_owned(),

@@ -19,7 +19,8 @@ const GETS: u64 = 20_000;
 /// # Errors
 /// This is not Linux with glibc and a C compiler, or a call fails.
 pub async fn run(binary: &Path, json: Option<&Path>) -> anyhow::Result<()> {
-    let (dir, keys) = (tempfile::tempdir()?, data::keys_in(GIB));
+    let dir = tempfile::tempdir()?;
+    let keys = data::keys_in(GIB);
     let data = dir.path().join("data");
     let node = Nodes::alone(binary, &data, &[])?;
     let client = Client::connect(&node.endpoints)?;

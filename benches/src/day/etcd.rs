@@ -59,7 +59,8 @@ impl Client {
 
 impl Store for Client {
     async fn put(&self, key: Vec<u8>, value: Vec<u8>) -> anyhow::Result<()> {
-        let (key, value) = (&key, &value);
+        let key = &key;
+        let value = &value;
         self.call(|etcd| async move { etcd.put(key.clone(), value.clone()).await }).await
     }
 
@@ -127,8 +128,8 @@ impl System for Cluster {
     }
 
     async fn replace(&self, node: usize) -> anyhow::Result<()> {
-        let (primary, name) =
-            (format!("--endpoints={}", Etcd::primary(&self.nodes.endpoints).await?), format!("n{node}"));
+        let primary = format!("--endpoints={}", Etcd::primary(&self.nodes.endpoints).await?);
+        let name = format!("n{node}");
         let list: Value = serde_json::from_slice(&etcdctl(&["member", "list", "-w=json", &primary]).await?)?;
         let member = list["members"].as_array().into_iter().flatten().find(|member| member["name"] == name);
         let id = member.and_then(|member| member["ID"].as_u64()).context("the node is not a member")?;

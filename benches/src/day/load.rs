@@ -66,7 +66,8 @@ impl Shared {
 
     /// Gets one of the `imported` keys, or puts a new one.
     fn send(self: &Arc<Self>, client: &impl Store, kind: Kind, due: Instant, imported: u64) {
-        let (this, client) = (Arc::clone(self), client.clone());
+        let this = Arc::clone(self);
+        let client = client.clone();
         let request = async move {
             let result = if kind == Kind::Get {
                 client.get(key(fastrand::u64(..imported))).await
@@ -87,7 +88,8 @@ impl Load {
     pub(super) async fn start(busy: impl Store, light: impl Store, imported: u64, dir: &Path) -> anyhow::Result<Self> {
         // Both connect first.
         tokio::try_join!(busy.get(key(0)), light.get(key(0)))?;
-        let (shared, file) = (Arc::<Shared>::default(), tempfile::tempfile_in(dir)?);
+        let shared = Arc::<Shared>::default();
+        let file = tempfile::tempfile_in(dir)?;
         shared.every(INTERVAL, move |shared, due| {
             shared.send(&busy, Kind::Put, due, imported);
             shared.send(&busy, Kind::Get, due, imported);

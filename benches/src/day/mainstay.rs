@@ -29,7 +29,8 @@ impl System for Cluster {
     type Client = Client;
 
     async fn start(binary: &Path, dir: &Path) -> anyhow::Result<Self> {
-        let (mut nodes, repository) = (Nodes::in_dir(dir), format!("file://{}", dir.join("repository").display()));
+        let mut nodes = Nodes::in_dir(dir);
+        let repository = format!("file://{}", dir.join("repository").display());
         nodes.spawn_cluster(binary, NODES, |_| vec!["--repository", &repository])?;
         let admin = Client::connect(&nodes.endpoints)?;
         Ok(Self { binary: binary.to_owned(), repository, admin, nodes })
@@ -88,7 +89,8 @@ impl System for Cluster {
     async fn verify(&self, restored: &Path, expected: Expected) -> anyhow::Result<()> {
         let node = Nodes::alone(&self.binary, restored, &[])?;
         let mut scan = Client::connect(&node.endpoints)?.scan(Scan::all()).await?;
-        let (mut found, all) = (0, expected.imported + expected.acknowledged.len() as u64);
+        let mut found = 0;
+        let all = expected.imported + expected.acknowledged.len() as u64;
         while let Some(entry) = scan.next().await? {
             let Some(number) = number_of(&entry.key) else { continue };
             ensure!(entry.value[..] == value(number), "key {number} has a wrong value");

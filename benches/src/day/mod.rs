@@ -92,11 +92,14 @@ impl Day {
 
     /// Returns the number of failed calls.
     async fn with<S: System>(&self, dir: &Path) -> anyhow::Result<usize> {
-        let (keys, imported, restored) = (data::keys_in(self.gib), dir.join("imported"), dir.join("restored"));
+        let keys = data::keys_in(self.gib);
+        let imported = dir.join("imported");
+        let restored = dir.join("restored");
         std::fs::create_dir_all(dir)?;
         remove(&restored).await?;
         let system = S::start(&self.binary, dir).await?;
-        let (client, nodes) = (system.client().await?, system.nodes());
+        let client = system.client().await?;
+        let nodes = system.nodes();
         let first = if imported.exists() {
             "after a restart"
         } else {
@@ -125,7 +128,8 @@ impl Day {
             system.replace(node).await?;
             rejoin(&system, &client, node).await.map(|()| lost)
         };
-        let (mut phases, mut _lost) = (Vec::new(), None);
+        let mut phases = Vec::new();
+        let mut _lost = None;
         let all = async {
             phases.push(Phase::run(first, nodes, rest(self.phase)).await?);
             phases.push(Phase::run("steady", nodes, rest(self.phase * 2)).await?);
@@ -151,7 +155,8 @@ impl Day {
 async fn rejoin<S: System>(system: &S, client: &S::Client, node: usize) -> anyhow::Result<()> {
     system.nodes().start_node(node).context("starting a node")?;
     for _ in 0..2 {
-        let (key, mut is_written) = (format!("marker/{}", fastrand::u64(..)), false);
+        let key = format!("marker/{}", fastrand::u64(..));
+        let mut is_written = false;
         while !(is_written && system.has(node, &key).await) {
             system.nodes().check(node)?;
             // An overloaded cluster fails this call, too. The load counts such errors.

@@ -30,11 +30,14 @@ impl Phase {
         nodes: &Nodes,
         work: impl Future<Output = anyhow::Result<()>>,
     ) -> anyhow::Result<Self> {
-        let (began, mut disk, mut memory) = (Instant::now(), 0, 0);
+        let began = Instant::now();
+        let mut disk = 0;
+        let mut memory = 0;
         let watch = async {
             loop {
                 let now = footprint(nodes);
-                (disk, memory) = (disk.max(now.0), memory.max(now.1));
+                disk = disk.max(now.0);
+                memory = memory.max(now.1);
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
@@ -43,7 +46,8 @@ impl Phase {
             () = watch => {}
             done = tokio::time::timeout(PHASE_TIMEOUT, work) => done.context(name)?.context(name)?,
         }
-        let (disk_gib, memory_mib) = (disk as f64 / f64::from(1 << 30), memory as f64 / f64::from(1 << 20));
+        let disk_gib = disk as f64 / f64::from(1 << 30);
+        let memory_mib = memory as f64 / f64::from(1 << 20);
         let seconds = began.elapsed().as_secs_f64();
         println!("{name}: {seconds:.1} s, up to {disk_gib:.2} GiB of disk and {memory_mib:.0} MiB of memory on a node");
         Ok(Self { name, time: began..Instant::now(), disk_gib, memory_mib })
@@ -83,7 +87,8 @@ pub(super) fn print(day: &Day, system: &str, phases: &[Phase], samples: &[Sample
             let own = || samples.iter().filter(|s| s.kind == kind && phase.time.contains(&s.due));
             let mut times: Vec<_> = own().map(|s| s.took).collect();
             times.sort_unstable();
-            let (calls, errors) = (times.len(), own().filter(|s| s.error.is_some()).count());
+            let calls = times.len();
+            let errors = own().filter(|s| s.error.is_some()).count();
             let percentile = |p: usize| times.get((calls * p).div_ceil(100).saturating_sub(1));
             let [p50, p99, max] = [50, 99, 100].map(|p| percentile(p).map_or(f64::NAN, |t| t.as_secs_f64() * 1e3));
             let row = if kind == Kind::Put { phase.name } else { "" };

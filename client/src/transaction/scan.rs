@@ -54,7 +54,8 @@ impl Transaction {
     /// The stream has those of [`Transaction::get`], and `BAD_REQUEST` if the scan has [options](Scan::read).
     pub fn scan(&self, scan: Scan) -> impl Stream<Item = Result<Entry>> + Send + Unpin + use<> {
         let Scan { request, options } = scan;
-        let (start, end) = (request.start.clone(), request.end.clone());
+        let start = request.start.clone();
+        let end = request.end.clone();
         let own = &self.attempt().changes;
         let keys = own.keys.range((Bound::Included(start.clone()), Bound::Unbounded));
         let keys =
@@ -121,7 +122,8 @@ impl Cursor {
 
     /// Returns the next key that is stored, or that the transaction has written.
     fn next_key(&self) -> Option<Bytes> {
-        let (stored, mut own) = (self.fetched.front().map(|entry| &entry.key).into_iter(), self.changes.keys.keys());
+        let stored = self.fetched.front().map(|entry| &entry.key).into_iter();
+        let mut own = self.changes.keys.keys();
         if self.request.reverse { stored.chain(own.next_back()).max() } else { stored.chain(own.next()).min() }.cloned()
     }
 
@@ -147,7 +149,8 @@ impl Cursor {
             false => Some((successor(&last.key), end)),
         });
         self.request.limit = (request.limit * PAGE_GROWTH).min(PAGE_ENTRIES_MAX);
-        (self.fetched, self.lsn) = (page.entries.into(), page.lsn);
+        self.fetched = page.entries.into();
+        self.lsn = page.lsn;
         Ok(())
     }
 }
@@ -155,7 +158,8 @@ impl Cursor {
 async fn fetch_page(a: Attempt, request: v1::ScanRequest, at: ReadAt) -> std::result::Result<Page, Status> {
     let limit = request.limit;
     let mut stream = a.scan(v1::ScanRequest { at_lsn: at.at_lsn, settled: at.settled, ..request }).await?;
-    let (mut page, mut bytes) = (Page { entries: Vec::new(), lsn: 0, is_last: false }, 0);
+    let mut page = Page { entries: Vec::new(), lsn: 0, is_last: false };
+    let mut bytes = 0;
     while bytes < PAGE_BYTES {
         let Some(part) = stream.message().await? else {
             return Ok(Page { is_last: (page.entries.len() as u64) < limit, ..page });

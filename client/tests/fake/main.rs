@@ -299,7 +299,8 @@ async fn a_retry_says_how_many_attempts_may_still_arrive() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_error_names_the_primary_that_the_client_cannot_reach() {
-    let (replica, hidden) = (Fake::start("replica", 1, Act::NotReady), unused_addr());
+    let replica = Fake::start("replica", 1, Act::NotReady);
+    let hidden = unused_addr();
     replica.script.status.send_modify(|s| s.primary_addr.clone_from(&hidden));
     let c = client(&[&replica.addr], 3000);
     for e in [c.put("k", "v").await.unwrap_err(), c.switch_over(0).await.unwrap_err()] {
@@ -397,7 +398,8 @@ async fn a_failed_condition_needs_no_new_search_for_the_primary() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_with_a_lower_epoch_is_refused_with_the_reason() {
-    let (a, b) = (Fake::start("primary", 9, Act::Serve), Fake::start("replica", 9, Act::Serve));
+    let a = Fake::start("primary", 9, Act::Serve);
+    let b = Fake::start("replica", 9, Act::Serve);
     let c = client(&[&a.addr, &b.addr], 5000);
     c.put("k", "v").await.unwrap();
     a.set(Act::NotReady);

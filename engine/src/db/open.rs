@@ -88,8 +88,16 @@ impl OpenDb {
         let expirer = WorkerThread::spawn("expiry", Wake::new(), expirer);
         let threads = Some((expirer.map_err(|e| Error::io("start a thread for", dir, e))?, workers));
         let archiver = Mutex::new(ArchiverSlot::Absent { _slot: slot });
-        let (transaction, gate) = Default::default();
-        Ok(Self { store, transaction, has_ttl, gate, failure, archiver, threads, _lock: lock })
+        Ok(Self {
+            store,
+            transaction: Default::default(),
+            has_ttl,
+            gate: Default::default(),
+            failure,
+            archiver,
+            threads,
+            _lock: lock,
+        })
     }
 
     /// Fails after a failed sync of any file \[I3\]. The log and the tree each track only their own files.
@@ -211,7 +219,8 @@ impl Worker for Expirer {
         if self.failure.get().is_some() {
             return Progress::Done;
         }
-        let (store, epoch) = (&self.store, self.store.log().last().epoch);
+        let store = &self.store;
+        let epoch = self.store.log().last().epoch;
         // Writers get the same errors from their own calls.
         let has_deleted = matches!(self.expiry.delete_due(store, epoch, &|_, _, _| Ok(())), Ok(Some(_)));
         let has_swept = self.sweep.is_due(store) && self.sweep.step(store, epoch).is_ok();

@@ -71,22 +71,25 @@ impl IndexSweep {
     /// # Errors
     /// Those of reading the index, and of [`Store::transact`]. They end the pass.
     pub fn step(&mut self, store: &Store, epoch: Epoch) -> Result<Option<Lsn>> {
-        let (writes, view) = (store.tree().system_puts(self.kind), store.view());
+        let writes = store.tree().system_puts(self.kind);
+        let view = store.view();
         // A value that has expired looks absent, but its entry must stay: watches and links need the delete that it causes.
         let first = index_key(self.kind, if self.kind == INDEX { view.ts().0.saturating_add(1) } else { 0 }, b"");
         let pass = if let Some(pass) = self.pass.take() {
             SweepPass { start: pass.start.max(first), ..pass }
         } else {
-            (self.writes, self.kept) = (writes, 0);
+            self.writes = writes;
+            self.kept = 0;
             let Some(last) = view.scan_prefix(Keyspace::SYSTEM, &[self.kind], true).next() else { return Ok(None) };
             SweepPass { start: first, end: successor(&last?.key), lsn: view.lsn(), writes }
         };
         let mut entries = view.scan(Keyspace::SYSTEM, pass.start.as_slice().min(&pass.end), &pass.end, false);
-        let (mut stale, mut bytes) = (Vec::new(), 0);
+        let mut stale = Vec::new();
+        let mut bytes = 0;
         let count =
             ((writes - pass.writes) * ENTRIES_PER_WRITE).clamp(STEP_ENTRIES.0.min(self.writes_min), STEP_ENTRIES.1);
-        let (clock, bytes_max) =
-            (&store.env().clock, (store.tree().flush_bytes() / RECORD_PART).min(BATCH_BYTES_MAX as u64 / 2));
+        let clock = &store.env().clock;
+        let bytes_max = (store.tree().flush_bytes() / RECORD_PART).min(BATCH_BYTES_MAX as u64 / 2);
         let end = clock.monotonic() + STEP_TIME;
         for entry in entries.by_ref().take(count as usize) {
             match entry? {

@@ -65,7 +65,8 @@ impl Blocks {
         let mut raw = vec![0; needed.next_power_of_two().max(16 * DIRECT_BYTES) + DIRECT_BYTES];
         let start = raw.as_ptr().addr().next_multiple_of(DIRECT_BYTES) - raw.as_ptr().addr();
         raw[start..start + self.len].copy_from_slice(self.as_slice());
-        (self.raw, self.start) = (raw, start);
+        self.raw = raw;
+        self.start = start;
     }
 }
 

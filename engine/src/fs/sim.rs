@@ -92,8 +92,13 @@ impl SimFs {
     }
 
     fn of(disk: Disk, clock: Option<Arc<dyn Clock>>) -> Arc<Self> {
-        let (syncs, reads, rooms) = Default::default();
-        Arc::new(Self(Shared(Arc::new(Machine { disk: Mutex::new(disk), syncs, reads, rooms, clock }))))
+        Arc::new(Self(Shared(Arc::new(Machine {
+            disk: Mutex::new(disk),
+            syncs: Default::default(),
+            reads: Default::default(),
+            rooms: Default::default(),
+            clock,
+        }))))
     }
 
     /// Simulates a power failure and a restart. Unsynced changes survive at random, as the module documentation

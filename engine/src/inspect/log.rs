@@ -339,7 +339,9 @@ impl Check<'_> {
             }
             self.walk(&mut walk, &last.file)?;
         };
-        (last.records, last.end, last.end_offset) = (walk.records, walk.end, walk.invalid_frame().offset);
+        last.records = walk.records;
+        last.end = walk.end;
+        last.end_offset = walk.invalid_frame().offset;
         let end = last.end;
         let offset = last.end_offset;
         self.out.segments.push(last);

@@ -93,7 +93,9 @@ pub fn check_manifest(fs: &Arc<dyn Fs>, dir: &Path) -> Result<ManifestCheck> {
             return Ok(out);
         }
     };
-    (out.edits, out.tables, out.torn) = (view.edits, view.state.tables.len() as u64, view.torn);
+    out.edits = view.edits;
+    out.tables = view.state.tables.len() as u64;
+    out.torn = view.torn;
     if let Some(finding) = view.finding {
         out.findings.push(finding);
         return Ok(out);

@@ -533,7 +533,8 @@ impl Log {
     /// # Errors
     /// `Io` if the directory or a file cannot be read.
     pub fn file_bytes(&self) -> Result<u64> {
-        let (fs, dir) = (&self.shared.env.fs, &self.shared.log_dir);
+        let fs = &self.shared.env.fs;
+        let dir = &self.shared.log_dir;
         let names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
         let bytes = |path: PathBuf| match fs.open(&path, crate::fs::OpenMode::Read).and_then(|file| file.len()) {
             // It was renamed or removed meanwhile.

@@ -254,7 +254,9 @@ impl FrameCursor {
         self.at += peeked.frame_len;
         if self.at > READ_BYTES {
             // An idle reader must not keep a large record.
-            (self.buf_at, self.buf, self.at) = (self.offset(), Vec::new(), 0);
+            self.buf_at = self.offset();
+            self.buf = Vec::new();
+            self.at = 0;
         }
     }
 
@@ -270,7 +272,8 @@ impl FrameCursor {
         let len = need.max(READ_BYTES).min(room);
         let mut buf =
             Some(std::mem::take(&mut self.buf)).filter(|buf| buf.len() == len).unwrap_or_else(|| vec![0; len]);
-        (self.buf_at, self.at) = (from, 0);
+        self.buf_at = from;
+        self.at = 0;
         let read = crate::fs::read_exact_at(&*self.segment.file, &mut buf, from);
         read.map_err(|e| self.report(Error::io("read", &self.segment.path, e)))?;
         self.buf = buf;
@@ -293,7 +296,8 @@ impl FrameCursor {
             segments.iter().find(|s| s.seq > self.segment.seq).cloned()
         };
         let Some(next) = next.filter(|n| n.base.lsn == self.passed) else { return false };
-        (self.buf_at, self.at) = (super::segment::FRAMES_AT, 0);
+        self.buf_at = super::segment::FRAMES_AT;
+        self.at = 0;
         self.buf.clear();
         self.segment = next;
         true

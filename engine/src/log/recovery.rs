@@ -278,8 +278,11 @@ impl<'a> LogScan<'a> {
     fn forget_released(&mut self) {
         self.released.append(&mut self.unused);
         self.released.extend(self.scanned.drain(..).map(|w| w.path));
-        (self.missing, self.cut_at, self.history_differs) = (None, None, false);
-        (self.records, self.end) = (0, self.base);
+        self.missing = None;
+        self.cut_at = None;
+        self.history_differs = false;
+        self.records = 0;
+        self.end = self.base;
     }
 
     fn start(&mut self, header: &Header) -> Result<()> {

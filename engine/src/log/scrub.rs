@@ -36,7 +36,9 @@ pub(crate) struct SegmentScrub {
 
 impl SegmentScrub {
     fn new(shared: &Arc<SharedLog>, segment: &Arc<Segment>, end: End) -> Self {
-        let (path, seq, bytes) = (segment.path.clone(), segment.seq, segment.bytes);
+        let path = segment.path.clone();
+        let seq = segment.seq;
+        let bytes = segment.bytes;
         Self { shared: Arc::clone(shared), segment: Arc::downgrade(segment), path, seq, bytes, end, walk: None }
     }
 
@@ -135,7 +137,8 @@ impl Log {
         let _head = lock(&self.shared.head);
         let segments = lock(&self.shared.segments);
         let mut from = segments.iter().skip_while(|s| s.path.file_name() != Some(name.as_ref()));
-        let (segment, durable) = (from.next()?, self.shared.durable.get());
+        let segment = from.next()?;
+        let durable = self.shared.durable.get();
         let end = match from.next() {
             Some(next) if next.header_synced() => End::Sealed(next.base),
             _ if durable <= segment.base.lsn => return None,

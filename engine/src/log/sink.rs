@@ -155,7 +155,8 @@ impl SegmentSink {
         match direct.append(slice) {
             // The disk has larger blocks. Nothing was written.
             Err(e) if matches!(e.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
-                (self.direct, self.no_direct) = (None, true);
+                self.direct = None;
+                self.no_direct = true;
                 Ok(false)
             }
             other => other.map(|()| true),

@@ -64,7 +64,9 @@ impl SegmentSizer {
 
     /// Starts again with segments of `min` bytes.
     pub(super) fn restart(&mut self, min: u64, now: Duration) {
-        (self.min, self.next, self.began) = (min, min, now);
+        self.min = min;
+        self.next = min;
+        self.began = now;
     }
 
     pub(super) const fn min(&self) -> u64 {

@@ -110,8 +110,16 @@ pub(super) struct TailCache {
 
 impl TailCache {
     pub(super) fn new(last: Lsn, bytes_max: usize) -> Self {
-        let (blocks, open) = Default::default();
-        Self { blocks, open, sealed_bytes: 0, bytes_max, read: false, floor: last, last, cuts: Vec::new() }
+        Self {
+            blocks: Default::default(),
+            open: Default::default(),
+            sealed_bytes: 0,
+            bytes_max,
+            read: false,
+            floor: last,
+            last,
+            cuts: Vec::new(),
+        }
     }
 
     /// Notes that there is a reader: from now on the full size limit applies.

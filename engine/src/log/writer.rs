@@ -465,7 +465,8 @@ impl SharedLog {
         let mut preparation = lock(&self.preparation);
         self.prepare_for(&mut preparation, frame_len)?;
         if frame_len > 0 {
-            let (log_bytes, at) = (lock(&self.segments).iter().map(|s| s.bytes).sum(), self.env.clock.monotonic());
+            let log_bytes = lock(&self.segments).iter().map(|s| s.bytes).sum();
+            let at = self.env.clock.monotonic();
             preparation.sizer.note(FilledSegment { bytes: head.offset, next_frame_bytes: frame_len, log_bytes, at });
         }
         preparation.ready = false;

@@ -85,7 +85,8 @@ impl Excerpt {
     }
 
     fn select(&self, record: &Record<'_>) -> Result<Batch> {
-        let (mut batch, prefix) = (Batch::new(), &self.prefix[..]);
+        let mut batch = Batch::new();
+        let prefix = &self.prefix[..];
         for op in ops(if record.header.kind == Kind::Batch { record.body } else { &[] }) {
             match op? {
                 Op::Put { keyspace: Keyspace::USER, key, envelope } if key.starts_with(prefix) => {
@@ -106,7 +107,8 @@ impl Excerpt {
     /// Drops replaced values whenever the flushed tables have grown by half.
     fn limit_disk(&mut self) -> Result<()> {
         let tree = &self.builder.tree;
-        let (flushed, (seen, mut bytes)) = (tree.flushed().lsn, self.shrunk);
+        let flushed = tree.flushed().lsn;
+        let (seen, mut bytes) = self.shrunk;
         if flushed > seen && tree.bytes_after(self.base) >= bytes + bytes / 2 {
             tree.shrink_after(self.base)?;
             bytes = tree.bytes_after(self.base);

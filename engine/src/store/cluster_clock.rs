@@ -98,7 +98,8 @@ impl ClusterClock {
         let slower = passed / if self.is_slowed { SLOWDOWN } else { SLEW };
         let time = aim.clamp(free.saturating_sub(slower), free.saturating_add(passed / SLEW));
         if self.is_slowed {
-            (self.is_slowed, self.slowed_until) = (time > aim, time);
+            self.is_slowed = time > aim;
+            self.slowed_until = time;
         }
         self.now = Some(Reading { time, at: at.max(now.at) });
         Some(micros(time))
@@ -128,7 +129,8 @@ impl Store {
 
     /// Starts the clock of a database at its last record. From now on, it is never behind the wall clock.
     pub(crate) fn follow_wall_clock(&self) {
-        let (last, at) = (self.log.last().ts, self.env.clock.monotonic());
+        let last = self.log.last().ts;
+        let at = self.env.clock.monotonic();
         let mut clock = self.cluster_clock();
         clock.set(last, at);
         clock.follows_wall = true;

@@ -58,7 +58,8 @@ impl Debts {
     /// Pays for the time since the last call. What is left over is lost: a pause does not allow a burst later.
     fn pay(&mut self, now: Duration, rate: f64) {
         let mut left = now.saturating_sub(self.paid_at).as_secs_f64() * rate;
-        (self.paid_at, self.rate) = (self.paid_at.max(now), rate);
+        self.paid_at = self.paid_at.max(now);
+        self.rate = rate;
         // Each round divides what the classes with a small debt did not need.
         for _ in 0..SizeClass::COUNT {
             let share = left.max(0.0) / self.classes();
@@ -256,7 +257,10 @@ mod tests {
         fn level_0_stays_bounded_beside_any_number_of_writers_and_a_lasting_backlog_is_reported() {
             let Sim { store, clock, .. } = Sim::new(&Options { memtable_bytes: 128 << 10, ..Options::default() });
             store.throttle.enable();
-            let (random, mut most, mut written, mut was_reported) = (SeededRng::new(4), 0, 0, false);
+            let random = SeededRng::new(4);
+            let mut most = 0;
+            let mut written = 0;
+            let mut was_reported = false;
             for tick in 1..=1_200 {
                 for _ in (0..64).take_while(|_| store.try_pace(10_000).is_zero()) {
                     let mut batch = Batch::new();

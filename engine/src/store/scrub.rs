@@ -377,7 +377,8 @@ impl Store {
         if pass.in_background && self.env.clock.monotonic() >= pass.save_at {
             // A file that waits for another attempt would not get it after a restart.
             let waiting = pass.remaining.iter().filter(|(tries, _)| *tries > 0).count() as u64;
-            let (lsn, unread_files) = (pass.lsn, unread_files + waiting);
+            let lsn = pass.lsn;
+            let unread_files = unread_files + waiting;
             self.save_scrub(pass.done.map(|after| ResumePoint { after, lsn, unread_files }));
             pass.save_at = self.env.clock.monotonic() + SAVE_INTERVAL;
         }
@@ -396,7 +397,8 @@ impl Store {
 
     fn begin_pass(&self, in_background: bool) -> Pass {
         let resume = lock(&self.scrub.report).resume.take_if(|_| in_background);
-        let (lsn, done) = (resume.map_or_else(|| self.log.durable().get(), |r| r.lsn), resume.map(|r| r.after));
+        let lsn = resume.map_or_else(|| self.log.durable().get(), |r| r.lsn);
+        let done = resume.map(|r| r.after);
         let tables = self.tree.tables_to_scrub().into_iter().map(|t| Item::Table(Box::new(t)));
         let mut segments = self.log.segments_to_scrub();
         for known in self.log_findings() {
@@ -413,9 +415,12 @@ impl Store {
         report.unread.clear();
         let stats = &mut report.stats;
         stats.running = true;
-        (stats.files_done, stats.files_gone, stats.unread_files) = (0, 0, resume.map_or(0, |r| r.unread_files));
+        stats.files_done = 0;
+        stats.files_gone = 0;
+        stats.unread_files = resume.map_or(0, |r| r.unread_files);
         stats.files_total = remaining.len() as u64 + stats.unread_files;
-        (stats.bytes_done, stats.bytes_total) = (0, remaining.iter().map(|(_, item)| item.bytes()).sum());
+        stats.bytes_done = 0;
+        stats.bytes_total = remaining.iter().map(|(_, item)| item.bytes()).sum();
         Pass { remaining, lsn, read: 0, bytes_before: 0, in_background, done, save_at: Duration::ZERO }
     }
 
@@ -587,7 +592,8 @@ mod tests {
 
     /// Lets the background scrub of a store that was just opened run for `time`. Returns the bytes that it has read.
     fn run_for(store: &Arc<Store>, clock: &SimClock, time: Duration) -> u64 {
-        let (mut worker, end) = (Scrubber::new(store).unwrap(), clock.monotonic() + FIRST_PASS_DELAY + time);
+        let mut worker = Scrubber::new(store).unwrap();
+        let end = clock.monotonic() + FIRST_PASS_DELAY + time;
         while clock.monotonic() < end && store.scrub_stats().passes == 0 {
             if let Progress::Sleep(pause) = worker.step() {
                 clock.advance(pause);
@@ -613,7 +619,8 @@ mod tests {
         let (mut store, clock) = store(&slow()).unwrap();
         let whole = run_for(&store, &clock, Duration::from_secs(10_000));
         let first_end = store.scrub_stats().last_whole_at;
-        let (mut read, mut runs) = (0, 0);
+        let mut read = 0;
+        let mut runs = 0;
         while runs == 0 || store.scrub_stats().passes == 0 {
             store = reopen(store, &slow());
             assert_eq!(store.scrub_stats().last_whole_at, first_end);
@@ -640,7 +647,8 @@ mod tests {
     #[test]
     fn a_pass_is_not_whole_if_it_could_not_read_a_file_before_a_restart() {
         let (store, clock) = store(&slow()).unwrap();
-        let (after, lsn) = (FileKey::Table(u128::MAX / 2), Lsn(1));
+        let after = FileKey::Table(u128::MAX / 2);
+        let lsn = Lsn(1);
         store.save_scrub(Some(ResumePoint { after, lsn, unread_files: 1 }));
         let store = reopen(store, &slow());
         run_for(&store, &clock, Duration::from_secs(10_000));

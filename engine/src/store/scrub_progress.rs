@@ -77,13 +77,15 @@ impl ScrubProgress {
     pub(super) fn decode(bytes: &[u8]) -> std::result::Result<Self, Malformed> {
         let mut c = Cursor::new(bytes);
         c.array::<8>()?;
-        let (last_whole_at, last_whole_lsn) = (CommitTs(c.u64()?), Lsn(c.u64()?));
+        let last_whole_at = CommitTs(c.u64()?);
+        let last_whole_lsn = Lsn(c.u64()?);
         let after = match (c.u8()?, u128::from_le_bytes(c.array()?)) {
             (1, seq) => Some(FileKey::Segment(seq)),
             (2, id) => Some(FileKey::Table(id)),
             _ => None,
         };
-        let (lsn, unread_files) = (Lsn(c.u64()?), c.u64()?);
+        let lsn = Lsn(c.u64()?);
+        let unread_files = c.u64()?;
         let out =
             Self { last_whole_at, last_whole_lsn, resume: after.map(|after| ResumePoint { after, lsn, unread_files }) };
         // This checks the magic, the checksum and the length.

@@ -134,7 +134,8 @@ mod tests {
     fn the_total_is_the_time_in_which_any_writer_has_waited() {
         let random = SeededRng::new(1);
         let mut timer = StallTimer::default();
-        let (mut delay_ends, mut stops) = (Vec::new(), Vec::new());
+        let mut delay_ends = Vec::new();
+        let mut stops = Vec::new();
         let mut waited_ms = 0;
         for now in 0..5_000 {
             assert_eq!(totals_ms(&mut timer, now).iter().sum::<u64>(), waited_ms, "at {now} ms");

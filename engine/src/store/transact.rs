@@ -307,7 +307,9 @@ mod tests {
     #[test]
     fn an_epoch_closes_only_at_the_end_of_the_log_and_then_takes_no_write() {
         let store = on_disk(&SimFs::new(1));
-        let (id, epoch, mut batch) = (WriteId::default(), Epoch(1), Batch::new());
+        let id = WriteId::default();
+        let epoch = Epoch(1);
+        let mut batch = Batch::new();
         batch.put(b"k", b"v").unwrap();
         let start = store.append_epoch_start(epoch).unwrap().lsn;
         let during_a_write = |_| {
@@ -339,7 +341,8 @@ mod tests {
             let more = fs.class_count(OpClass::Read) - before;
             let is_free = store.order.try_lock().is_ok();
             assert!(more == 0 || is_free, "the lock was held during {more} reads");
-            (reads, locked) = (reads + more, locked + u32::from(!is_free));
+            reads = reads + more;
+            locked = locked + u32::from(!is_free);
         };
         for reverse in [false, true] {
             let counted = store.transact(WriteId::default(), Epoch(0), |newest| {
@@ -389,7 +392,8 @@ mod tests {
 
     #[test]
     fn the_uncommitted_records_of_others_do_not_count_for_the_budget_of_a_transaction() {
-        let (dir, env) = (tempfile::tempdir().unwrap(), Env::real());
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::real();
         let store = Store::create(env.clone(), dir.path(), &Options::default(), Identity::random(&env)).unwrap();
         store.append(Epoch(0), Batch::new().put(b"large", &vec![7; 1 << 20]).unwrap(), &[]).unwrap();
         let look = |newest: &Newest| Ok((None::<Batch>, newest.get(Keyspace::USER, b"other")?));
@@ -401,7 +405,9 @@ mod tests {
 
     #[test]
     fn the_index_of_uncommitted_records_needs_little_more_memory_than_they_have() {
-        let (dir, env, options) = (tempfile::tempdir().unwrap(), Env::real(), Options::with_memory_limit(32 << 20));
+        let dir = tempfile::tempdir().unwrap();
+        let env = Env::real();
+        let options = Options::with_memory_limit(32 << 20);
         let store = Store::create(env.clone(), dir.path(), &options, Identity::random(&env)).unwrap();
         let mut batch = Batch::new();
         batch.put(b"k", &vec![7; 20_000]).unwrap();

@@ -178,7 +178,8 @@ impl Compaction {
             return Ok(progress);
         }
         let now = self.store.env.clock.monotonic();
-        let (tree, few_bytes) = (&self.store.tree, self.store.tree.flush_bytes() / FEW_WRITES_PART);
+        let tree = &self.store.tree;
+        let few_bytes = self.store.tree.flush_bytes() / FEW_WRITES_PART;
         let has_few_writes = self.writes.is_idle(tree.unflushed_bytes() / few_bytes.max(1), now);
         if !self.flushes.is_idle(tree.flushes(), now) {
             return Ok(Progress::Sleep(PAUSE));
@@ -441,7 +442,8 @@ mod tests {
     #[test]
     fn the_compaction_thread_of_a_node_removes_the_tables_that_a_reader_has_used_last() {
         let (fs, _, _, store) = store();
-        let (mut flush, mut merge) = (flush_worker(&store), Compaction::new(&store));
+        let mut flush = flush_worker(&store);
+        let mut merge = Compaction::new(&store);
         store.tree.retired.set_enabled(true);
         for n in 0..6 {
             freeze_one(&store, n);

@@ -178,7 +178,8 @@ impl Store {
     /// # Errors
     /// Those of the log and the tree.
     pub fn sync(&self) -> Result<Lsn> {
-        let (cuts, last) = (self.log.cuts(), self.log.last());
+        let cuts = self.log.cuts();
+        let last = self.log.last();
         self.sync_and_apply(&last, cuts).map(|()| last.lsn)
     }
 

@@ -70,7 +70,8 @@ impl BlockBuilder {
         let base = self.entries.iter().map(|e| e.lsn.0).min().unwrap_or_default();
         let tail = |entry| self.key(entry).get(prefix..).unwrap_or_default();
         let len = |entry| {
-            let (tail, BufferedEntry { value, lsn, .. }) = (tail(entry).len(), entry);
+            let tail = tail(entry).len();
+            let BufferedEntry { value, lsn, .. } = entry;
             let key = varint_len(tail as u64) + tail.saturating_sub(HEAD);
             key + varint_len(lsn.0 - base) + 1 + value.as_ref().map_or(0, Range::len)
         };

@@ -290,7 +290,8 @@ mod tests {
 
     #[test]
     fn a_table_is_synced_little_by_little_and_no_failure_is_forgotten() {
-        let (good, bad) = (SimFs::new(1), SimFs::new(1));
+        let good = SimFs::new(1);
+        let bad = SimFs::new(1);
         build(&good).unwrap();
         assert_eq!(good.class_count(OpClass::SyncData), 4);
         bad.fail_next_sync();

@@ -167,10 +167,13 @@ impl TableCursor {
     }
 
     fn continue_at(&mut self, next: NextBlock) {
-        (self.block, self.entry_bytes, self.next_block) = (None, 0, next);
+        self.block = None;
+        self.entry_bytes = 0;
+        self.next_block = next;
         self.ahead.clear();
         self.read_ahead = ReadAhead::default();
-        (self.at, self.end) = (0, 0);
+        self.at = 0;
+        self.end = 0;
     }
 
     fn step(&mut self) -> Result<bool> {
@@ -190,7 +193,8 @@ impl TableCursor {
         let entry = block.entry(index)?;
         self.key.truncate(block.prefix().len());
         entry.put_tail(&mut self.key);
-        (self.lsn, self.value) = (entry.lsn, entry.value);
+        self.lsn = entry.lsn;
+        self.value = entry.value;
         if self.reverse {
             self.end -= 1;
         } else {
@@ -214,11 +218,13 @@ impl TableCursor {
         let damaged = |m| self.table.damaged(step.handle.offset, m);
         let at = block.lower_bound(&self.bounds.low).map_err(damaged)?;
         let end = if step.last { block.lower_bound(&self.bounds.high).map_err(damaged)? } else { block.len() };
-        (self.at, self.end) = (at, end);
+        self.at = at;
+        self.end = end;
         self.key.clear();
         self.key.reserve(block.prefix().len() + 2 * HEAD);
         self.key.extend_from_slice(block.prefix());
-        (self.block, self.handle) = (Some(block), step.handle);
+        self.block = Some(block);
+        self.handle = step.handle;
         Ok(true)
     }
 
@@ -245,7 +251,8 @@ impl TableCursor {
             CachePolicy::Keep => most.saturating_mul(4).clamp(LOOKUP_FIRST, LOOKUP_MOST),
             CachePolicy::Bypass => LOOKUP_BYPASS,
         };
-        (self.next_block, self.ahead) = (next, ahead);
+        self.next_block = next;
+        self.ahead = ahead;
         Ok(first)
     }
 

@@ -51,7 +51,8 @@ pub fn extents_for_prefix(path: &Path, bytes: u64, parts: &[(u64, &[u8])], prefi
 
 impl KnownExtents<'_> {
     fn needed(&self, prefix: &[u8]) -> std::result::Result<Vec<BlockHandle>, Stop> {
-        let (low, high) = (internal_key(Keyspace::USER, prefix), internal_prefix_end(Keyspace::USER, prefix));
+        let low = internal_key(Keyspace::USER, prefix);
+        let high = internal_prefix_end(Keyspace::USER, prefix);
         let end = BlockHandle { offset: self.bytes.saturating_sub(FOOTER_BYTES as u64), len: FOOTER_BYTES as u64 };
         let Footer { id, properties: properties_at } = Footer::decode(self.read(end)?).map_err(|e| match e {
             FooterError::Malformed(m) => self.damaged(end, m),

@@ -96,7 +96,8 @@ impl TransactionReadCache {
 
     /// Runs `read` without reading files. Returns `None` if something was missing.
     pub(crate) fn without_disk<T>(&mut self, read: impl FnOnce() -> T) -> Option<T> {
-        (self.may_read, self.missed) = (false, false);
+        self.may_read = false;
+        self.missed = false;
         let result = self.run(read);
         (!self.missed).then_some(result)
     }

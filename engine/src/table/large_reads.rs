@@ -105,7 +105,8 @@ mod tests {
 
     #[test]
     fn only_large_reads_wait_for_each_other() {
-        let (reads, is_released) = (LargeReads::new(1), AtomicBool::new(false));
+        let reads = LargeReads::new(1);
+        let is_released = AtomicBool::new(false);
         let read = |bytes| reads.run(|| reserve(bytes).map(|()| is_released.load(SeqCst)).unwrap());
         std::thread::scope(|s| {
             reads.run(|| {

@@ -462,7 +462,9 @@ impl Table {
         counts.tables += 1;
         let mut at = index.find(key);
         // The versions of a key can fill many blocks. This is a binary search among them, which starts with the first one.
-        let (mut from, mut end, mut hit) = (at, None, None);
+        let mut from = at;
+        let mut end = None;
+        let mut hit = None;
         while let Some(handle) = index.place(at) {
             let block = self.block_for_get(handle, counts)?;
             let damaged = |m| self.damaged(handle.offset, m);
@@ -478,7 +480,8 @@ impl Table {
             if from >= to {
                 break;
             }
-            (at, end) = (from.midpoint(to - 1), Some(to));
+            at = from.midpoint(to - 1);
+            end = Some(to);
         }
         Ok(hit)
     }

@@ -33,7 +33,8 @@ impl DataBlocks<'_> {
     /// Returns the block that contains the middle byte of these blocks.
     pub(crate) fn middle(&self, blocks: Range<usize>) -> usize {
         let half = self.bytes(blocks.clone()) / 2;
-        let (mut low, mut high) = (blocks.start, blocks.end);
+        let mut low = blocks.start;
+        let mut high = blocks.end;
         while high - low > 1 {
             let middle = low.midpoint(high);
             *if self.bytes(blocks.start..middle) <= half { &mut low } else { &mut high } = middle;

@@ -78,7 +78,8 @@ impl View {
             *time = self.version().memtables().find_map(|m| exactly(*lsn, m.time_at(*lsn))).or(*time);
         }
         for table in self.version().all_tables() {
-            let (first, last) = (table.properties().first_time.0, table.properties().last_time.0);
+            let first = table.properties().first_time.0;
+            let last = table.properties().last_time.0;
             let mut within = times.range_mut(first..).take_while(|(lsn, _)| **lsn <= last).peekable();
             if within.peek().is_some() {
                 let stored = table.cached_times()?;
@@ -92,7 +93,8 @@ impl View {
 impl Changes {
     /// Leaves out the older changes of the key that was returned last. The cost does not depend on their number.
     pub fn skip_key(&mut self) {
-        (self.next, self.skips_key) = (None, true);
+        self.next = None;
+        self.skips_key = true;
     }
 
     fn advance(&mut self) -> Result<bool> {

@@ -41,7 +41,8 @@ impl CheckpointFiles {
     /// `TooManyFiles`, `Io`.
     pub fn open(&self, fs: &dyn Fs, table: &TableFile) -> Result<TableCopy> {
         let name = table_name(table.id);
-        let (link, path) = (self.links.join(&name), self.originals.join(&name));
+        let link = self.links.join(&name);
+        let path = self.originals.join(&name);
         let file = fs.open(&link, OpenMode::Read).map_err(|e| self.suspects.report(Error::io("open", &path, e)))?;
         let suspects = self.suspects.clone();
         Ok(TableCopy { file, path, table: *table, offset: 0, hash: blake3::Hasher::new(), suspects })

@@ -33,7 +33,8 @@ impl Tree {
     pub(crate) fn drop_history(&self, lsn: Lsn) {
         let lsn = lsn.min(self.applied().lsn);
         let mut state = lock(&self.horizon.0);
-        (state.given_up, state.found_for) = (state.given_up.max(lsn), None);
+        state.given_up = state.given_up.max(lsn);
+        state.found_for = None;
     }
 
     /// The highest LSN that [`Tree::drop_history`] was called with.
@@ -43,7 +44,8 @@ impl Tree {
 
     /// Notes when the last record was first seen, so that the history window keeps moving while nothing is written.
     pub(super) fn note_last_record(&self) {
-        let (applied, now) = (self.applied().lsn, self.env.clock.monotonic());
+        let applied = self.applied().lsn;
+        let now = self.env.clock.monotonic();
         let mut state = lock(&self.horizon.0);
         state.newest = state.newest.filter(|(lsn, _)| *lsn == applied).or(Some((applied, now)));
     }
@@ -59,8 +61,10 @@ impl Tree {
 
     /// Returns the newest record that is older than the window, or at which history was dropped. It may be unflushed.
     pub(super) fn horizon(&self) -> Result<(Lsn, CommitTs)> {
-        let (start, given_up) = (self.window_start(), self.given_up_history());
-        let (applied, version) = (self.applied(), self.version());
+        let start = self.window_start();
+        let given_up = self.given_up_history();
+        let applied = self.applied();
+        let version = self.version();
         let mut found = version.floor;
         if start >= applied.ts || given_up >= applied.lsn {
             found = (applied.lsn, applied.ts);
@@ -77,7 +81,8 @@ impl Tree {
             }
         }
         let mut state = lock(&self.horizon.0);
-        (state.found, state.found_for) = (state.found.max(found), Some(start));
+        state.found = state.found.max(found);
+        state.found_for = Some(start);
         Ok(state.found)
     }
 
@@ -88,7 +93,8 @@ impl Tree {
 
     /// Returns the floor for the next compaction. It may use a horizon that was computed a short time ago.
     pub(super) fn next_floor(&self) -> Result<(Lsn, CommitTs)> {
-        let (start, version) = (self.window_start(), self.version());
+        let start = self.window_start();
+        let version = self.version();
         let State { found, found_for, .. } = *lock(&self.horizon.0);
         let is_recent =
             found_for.is_some_and(|then| start.0 < then.0.saturating_add(self.options.history_window_us / WINDOW_PART));

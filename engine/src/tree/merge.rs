@@ -433,7 +433,8 @@ impl HistoryCursor {
         while self.table.advance()? {
             let Some(entry) = self.table.entry() else { break };
             let s = SupersededVersion::decode(entry.value.unwrap_or_default())?;
-            (self.by, self.present) = (s.by, (s.put, s.envelope_at));
+            self.by = s.by;
+            self.present = (s.put, s.envelope_at);
             let Some(lsn) = self.lsn else { return Ok(true) };
             if entry.key != self.key {
                 entry.key.clone_into(&mut self.key);

@@ -242,7 +242,8 @@ impl Tree {
         let state = manifest.state();
         let pool = Memtable::pool(options.memtable_bytes);
         let active = Memtable::new(options.memtable_bytes, &pool);
-        let (removal, suspects) = (Arc::default(), SuspectFiles::default());
+        let removal = Arc::default();
+        let suspects = SuspectFiles::default();
         let mut version = TreeVersion::new(active, state, Arc::clone(&cache), options);
         let tables = open_tables(&env, &tables_dir, &cache, &removal, &suspects, state);
         version.change_tables(&[], &tables.map_err(|e| manifest.explain(e))?);

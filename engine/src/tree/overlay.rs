@@ -34,7 +34,8 @@ impl OverlayView {
     pub(crate) fn view(&mut self, batch: &Batch) -> Result<View> {
         let more = batch.after(self.bytes);
         if !more.is_empty() {
-            let (lsn, ts) = (self.view.lsn().next(), self.view.ts());
+            let lsn = self.view.lsn().next();
+            let ts = self.view.ts();
             let mut version = Arc::clone(self.view.version());
             let memtable = self.memtable.get_or_insert_with(|| {
                 let memtable = Arc::new(Memtable::new(MEMTABLE_BYTES, &Memtable::pool(MEMTABLE_BYTES)));
@@ -42,7 +43,8 @@ impl OverlayView {
                 memtable
             });
             memtable.apply(Position { lsn, ts, ..Position::default() }, RecordChanges::of_batch(&more, lsn))?;
-            (self.view, self.bytes) = (View::new(version, lsn, ts), batch.raw().len());
+            self.view = View::new(version, lsn, ts);
+            self.bytes = batch.raw().len();
         }
         Ok(self.view.clone())
     }

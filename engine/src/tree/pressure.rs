@@ -124,10 +124,12 @@ impl Tree {
         // While only one memtable is being flushed, there is no reason to slow down.
         let frozen = load(&p.frozen);
         let flush = if frozen >= 2 { self.flush_pressure(frozen) } else { 0 };
-        let (mut level0, mut levels) = (load(&p.level0), load(&p.levels));
+        let mut level0 = load(&p.level0);
+        let mut levels = load(&p.levels);
         if level0.max(levels) > 0 && self.cannot_merge() {
             // Waiting would not help.
-            (level0, levels) = (0, 0);
+            level0 = 0;
+            levels = 0;
         }
         let (by, cause) = [(flush, Cause::Flush), (level0, Cause::Level0), (levels, Cause::Levels)]
             .into_iter()

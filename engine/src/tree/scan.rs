@@ -37,7 +37,8 @@ struct ReverseCandidate {
 
 impl ReverseCandidate {
     fn set(&mut self, entry: EntryRef<'_>) {
-        (self.lsn, self.put) = (entry.lsn, entry.value.is_some());
+        self.lsn = entry.lsn;
+        self.put = entry.value.is_some();
         self.envelope.clear();
         self.envelope.extend_from_slice(entry.value.unwrap_or_default());
     }

@@ -305,7 +305,8 @@ fn the_model_detects_a_wrong_jump_and_a_wrongly_skipped_table() {
 
 #[test]
 fn a_merge_keeps_the_floor_that_a_flush_has_raised_meanwhile() {
-    let (dir, options) = (tempfile::tempdir().unwrap(), Options { history_window_us: 0, ..Options::tiny() });
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options { history_window_us: 0, ..Options::tiny() };
     let tree = Tree::create(env(1), dir.path(), &options, Position::default()).unwrap();
     let mut head = RecordGenerator::default();
     let mut flush = || {

@@ -73,7 +73,8 @@ impl Bench {
 
     /// Applies a batch as one record, a microsecond after the previous record.
     fn write(&mut self, fill: impl FnOnce(&mut Batch)) {
-        let (mut batch, last) = (Batch::new(), self.tree.applied());
+        let mut batch = Batch::new();
+        let last = self.tree.applied();
         fill(&mut batch);
         if self.has_session {
             batch.put_with(Keyspace::SYSTEM, b"s12345678", &Value::plain(&last.lsn.0.to_le_bytes())).unwrap();
@@ -273,7 +274,8 @@ fn a_flush_writes_no_version_that_is_older_than_the_window() {
 #[test]
 fn scattered_writes_share_their_merges_unless_scans_would_pay_for_that() {
     let [(quiet, _), (scanned, tables)] = [0, 2].map(|scans| {
-        let (mut bench, mut tables) = (Bench::with_cold_data(1, 100, 4), 0);
+        let mut bench = Bench::with_cold_data(1, 100, 4);
+        let mut tables = 0;
         let cost = bench.cost_of(|bench| {
             for _ in 0..5_000 {
                 let key = format!("{:06}", bench.rng.below(4_000) * COLD_END / 4_000);
@@ -423,7 +425,8 @@ fn a_budget_counts_the_entries_that_a_scan_cannot_see() {
     let check = |what: &str, view: View| {
         for reverse in [false, true] {
             let scan = |prefix: &[u8]| view.scan_prefix(Keyspace::USER, prefix, reverse);
-            let (budget, mut jobs) = (ReadBudget::with_disk(1_000), scan(b"job"));
+            let budget = ReadBudget::with_disk(1_000);
+            let mut jobs = scan(b"job");
             assert_eq!(budget.run(|| jobs.next().is_none()), Err(Overrun::Steps), "{what}");
             assert!(jobs.passed_over() < 2_500, "{what}: {} steps", jobs.passed_over());
             assert_eq!(budget.run(|| scan(b"other").count()), Ok(1), "{what}");

@@ -110,7 +110,8 @@ fn a_read_that_fails_once_is_not_damage() {
 #[test]
 fn damage_is_remembered_until_the_file_is_intact_or_gone() {
     let (fixture, _kept) = filled();
-    let (table, segment) = (fixture.table_from("a000"), fixture.files("log")[0].clone());
+    let table = fixture.table_from("a000");
+    let segment = fixture.files("log")[0].clone();
     fixture.fs.flip_bit(&table, IN_TABLE, 3).unwrap();
     fixture.fs.flip_bit(&segment, IN_SEGMENT, 3).unwrap();
     assert!(fixture.get("a000").is_err() && read_log(&fixture).is_err());

@@ -25,7 +25,8 @@ struct Disk {
 
 impl Disk {
     fn new(seed: u64) -> Self {
-        let (fs, clock) = (SimFs::new(seed), SimClock::new(CommitTs(1_000_000)));
+        let fs = SimFs::new(seed);
+        let clock = SimClock::new(CommitTs(1_000_000));
         fs.prepare_dir(Path::new("/data")).unwrap();
         let (env, _) = Env::sim(Arc::clone(&fs), Arc::clone(&clock), seed);
         Self { fs, clock, env: Env { fatal: Arc::new(|why| panic!("the program would end: {why}")), ..env } }
@@ -208,7 +209,8 @@ impl World {
     }
 
     fn transact(&mut self, db: &Db, changes: &[Change], succeeds: bool, how: Durability) -> Result<()> {
-        let (mut seen, second) = (self.model().clone(), self.second);
+        let mut seen = self.model().clone();
+        let second = self.second;
         let run = || {
             let done = db.with_durability(how).transaction(|tx| {
                 for change in changes {

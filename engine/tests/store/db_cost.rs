@@ -21,7 +21,8 @@ struct Disk {
 
 impl Disk {
     fn new(mib: u64) -> Self {
-        let (fs, clock) = (SimFs::new(1), SimClock::new(CommitTs(1_000_000)));
+        let fs = SimFs::new(1);
+        let clock = SimClock::new(CommitTs(1_000_000));
         fs.prepare_dir(Path::new("/data")).unwrap();
         fs.set_capacity(mib * MIB);
         let (env, _) = Env::sim(Arc::clone(&fs), Arc::clone(&clock), 1);
@@ -80,7 +81,8 @@ fn little_is_read_after_a_clean_close() {
 #[test]
 fn writes_of_any_size_survive_a_crash_and_can_be_read_from_the_log() {
     let disk = Disk::new(1024);
-    let (db, sizes) = (disk.open(), [600 << 10, 8, 16 << 20, 8, 3 << 20]);
+    let db = disk.open();
+    let sizes = [600 << 10, 8, 16 << 20, 8, 3 << 20];
     let _slot = db.store().log().slot("reader", Lsn::ZERO);
     let values = sizes.map(|bytes| disk.value(bytes));
     for (n, value) in values.iter().enumerate() {
@@ -119,7 +121,8 @@ fn an_overwritten_value_never_fills_the_disk_and_snapshots_stay_valid() {
         let disk = Disk::new(mib);
         let db = disk.open();
         let first = db.put("key", "first").unwrap();
-        let (snapshot, mut value) = (db.snapshot(), disk.value(64 << 10));
+        let snapshot = db.snapshot();
+        let mut value = disk.value(64 << 10);
         for n in 0..mib * 16 * 2 + 100 {
             value[..8].copy_from_slice(&n.to_le_bytes());
             db.put("key", &value).unwrap_or_else(|e| panic!("write {n} on {mib} MiB: {e}"));
@@ -133,7 +136,8 @@ fn an_overwritten_value_never_fills_the_disk_and_snapshots_stay_valid() {
 fn the_history_is_given_up_before_the_log_of_a_slot() {
     let disk = Disk::new(32);
     let db = disk.open();
-    let (slot, first) = (db.store().log().slot("archiver", Lsn::ZERO), db.put("key", "first").unwrap());
+    let slot = db.store().log().slot("archiver", Lsn::ZERO);
+    let first = db.put("key", "first").unwrap();
     let mut has_lost_only_history = false;
     for _ in 0..800 {
         db.put("key", disk.value(64 << 10)).unwrap();
@@ -158,7 +162,8 @@ fn a_limit_for_the_log_holds_for_the_archive_unless_it_is_the_default() {
 fn nothing_is_given_up_if_that_frees_too_little() {
     let disk = Disk::new(32);
     let db = disk.open();
-    let (slot, first) = (db.store().log().slot("archiver", Lsn::ZERO), db.put("key", "first").unwrap());
+    let slot = db.store().log().slot("archiver", Lsn::ZERO);
+    let first = db.put("key", "first").unwrap();
     (0..40).for_each(|_| _ = db.put("key", disk.value(64 << 10)).unwrap());
     assert!(matches!(db.put("large", disk.value(16 << 20)), Err(Error::DiskFull { .. })));
     assert!(!slot.lost() && db.snapshot_at(first).is_ok());
@@ -213,7 +218,8 @@ fn closing_keeps_the_log_that_a_slot_needs() {
     db.start_archiver(|store| Ok(store.log().slot("archiver", Lsn::ZERO))).unwrap();
     // This makes the next start retain the log, too.
     let mut batch = mainstay_engine::batch::Batch::new();
-    let (system, key) = (mainstay_engine::batch::Keyspace::SYSTEM, [mainstay_engine::db::REPOSITORY_KEY]);
+    let system = mainstay_engine::batch::Keyspace::SYSTEM;
+    let key = [mainstay_engine::db::REPOSITORY_KEY];
     batch.put_with(system, &key, &mainstay_engine::value::Value::plain(b"")).unwrap();
     db.store().write(&batch, &[], Durability::Synced).unwrap();
     (0..100).for_each(|_| _ = db.put("key", disk.value(64 << 10)).unwrap());
@@ -223,7 +229,8 @@ fn closing_keeps_the_log_that_a_slot_needs() {
     let last = db.put("key", disk.value(1 << 20)).unwrap();
     db.close().unwrap();
     let db = disk.open();
-    let (mut reader, mut records) = (db.store().log().reader(Lsn(1)).unwrap(), 0);
+    let mut reader = db.store().log().reader(Lsn(1)).unwrap();
+    let mut records = 0;
     while let Some(chunk) = reader.next(Lsn::MAX, 1 << 20).unwrap() {
         records += chunk.records().count() as u64;
     }

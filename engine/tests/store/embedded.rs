@@ -85,7 +85,8 @@ impl World {
         self.store = Some(store);
         assert!(last >= at_least, "recovered {last} records, {at_least} were promised");
         self.states.truncate(last + 1);
-        (self.written, self.synced) = (last, last);
+        self.written = last;
+        self.synced = last;
         self.check(last);
     }
 }

@@ -172,7 +172,8 @@ fn after_a_full_disk_at_any_io_the_same_store_continues() {
             }
             if !world.fatal.messages().is_empty() {
                 // A failed sync is final, whatever its cause.
-                (stopped, ended) = (true, ended + 1);
+                stopped = true;
+                ended = ended + 1;
                 break;
             }
             // The error is not permanent: the same call succeeds.

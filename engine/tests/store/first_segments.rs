@@ -50,7 +50,8 @@ fn a_first_write_may_be_larger_than_the_small_segments() {
     let (fs, store) = create(2048);
     used_mib(&fs, &store);
     put(&store, 16 << 20).unwrap();
-    let (env, last) = (store.env().clone(), store.log().last());
+    let env = store.env().clone();
+    let last = store.log().last();
     drop(store);
     fs.crash();
     assert_eq!(Store::open(env, Path::new(DIR), &Options::default()).unwrap().log().last(), last);

@@ -346,7 +346,8 @@ fn background_threads_survive_a_full_disk() {
         let mut refused = 0;
         while refused < 50 {
             if write(thread, taken) {
-                (taken, refused) = (taken + 1, 0);
+                taken = taken + 1;
+                refused = 0;
             } else {
                 refused += 1;
                 std::thread::yield_now();

@@ -149,7 +149,8 @@ fn a_checkpoint_during_writes_is_the_state_at_its_lsn() {
     std::thread::scope(|s| {
         let (pause, pauses) = sync_channel(0);
         for t in 0..4_u8 {
-            let (store, pause) = (&store, pause.clone());
+            let store = &store;
+            let pause = pause.clone();
             s.spawn(move || {
                 for n in 0..1_500_u32 {
                     let durability = [Durability::Written, Durability::Synced, Durability::Buffered][n as usize % 3];

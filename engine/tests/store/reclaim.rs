@@ -71,7 +71,8 @@ fn content(view: &View) -> Data {
 impl World {
     fn new(seed: u64) -> Self {
         println!("seed {seed}");
-        let (fs, clock) = (SimFs::new(seed), SimClock::new(CommitTs(1 << 40)));
+        let fs = SimFs::new(seed);
+        let clock = SimClock::new(CommitTs(1 << 40));
         fs.prepare_dir(Path::new(DIR)).unwrap();
         let (env, _) = Env::sim(Arc::clone(&fs), Arc::clone(&clock), seed);
         let identity = Identity { cluster: ClusterId(7), timeline: TimelineId(9) };
@@ -185,7 +186,9 @@ fn an_idle_store_frees_the_space_after_the_history_window_and_then_rests() {
         let mut world = World::new(seed);
         let expiry = (way == Way::Expiry).then(|| CommitTs(world.store().time().0 + 1_000_000));
         (0..150).for_each(|n| world.put(key(n), 4000, expiry).unwrap());
-        let (before, old, lsn) = (world.table_bytes(), world.model.clone(), world.store().applied().get());
+        let before = world.table_bytes();
+        let old = world.model.clone();
+        let lsn = world.store().applied().get();
         world.remove(way);
         if restarts {
             world.restart();
@@ -216,7 +219,9 @@ fn deletes_free_a_full_disk_after_the_history_window_or_on_request() {
         let what = format!("{way:?}, at once: {at_once}");
         let mut world = World::new(seed);
         world.fill();
-        let (before, old, lsn) = (world.table_bytes(), world.model.clone(), world.store().applied().get());
+        let before = world.table_bytes();
+        let old = world.model.clone();
+        let lsn = world.store().applied().get();
         world.remove(way);
         world.idle(WINDOW / 2);
         assert!(content(&world.store().view_at(lsn).unwrap()) == old, "{what}: the history is gone too early");
@@ -294,7 +299,8 @@ fn deletes_are_accepted_on_a_disk_that_another_program_has_filled() {
 
 #[test]
 fn a_replica_with_a_little_less_space_accepts_all_that_its_primary_has_accepted() {
-    let (mut primary, mut replica) = (World::new(3), World::new(4));
+    let mut primary = World::new(3);
+    let mut replica = World::new(4);
     primary.fs.set_capacity(1200 << 10);
     replica.fs.set_capacity((1200 << 10) - options().disk_reserve_bytes);
     let ship = |primary: &World| {
@@ -370,6 +376,7 @@ fn a_sweep_that_finds_nothing_reads_a_small_part_of_the_tables() {
     world.write(&Batch::new()).unwrap();
     let before = world.fs.transferred().0;
     world.work();
-    let (read, all) = (world.fs.transferred().0 - before, world.table_bytes());
+    let read = world.fs.transferred().0 - before;
+    let all = world.table_bytes();
     assert!((all / 20..all / 3).contains(&read), "it has read {read} of {all} bytes");
 }

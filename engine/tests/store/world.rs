@@ -290,7 +290,8 @@ impl World {
         self.committed = self.committed.max(self.store().committed().get().0 as usize);
         if done? {
             let all = self.records.len();
-            (self.committed, self.written) = (all, if durability == Durability::Buffered { self.written } else { all });
+            self.committed = all;
+            self.written = if durability == Durability::Buffered { self.written } else { all };
             self.durable = if durability == Durability::Synced { all } else { self.durable };
             assert_eq!(self.store().view().lsn(), Lsn(all as u64), "visible on return");
         }
@@ -326,7 +327,8 @@ impl World {
             Action::Sync => {
                 let all = self.records.len();
                 self.store().log().sync_to(Lsn(all as u64))?;
-                (self.durable, self.written) = (all, all);
+                self.durable = all;
+                self.written = all;
             }
             Action::Commit => {
                 self.store().set_committed(Lsn(self.durable as u64));
@@ -445,7 +447,8 @@ impl World {
     /// [`World::reopen`] if at least `kept` records must have survived.
     pub(crate) fn reopen_with(&mut self, kept: usize) {
         self.tails.clear();
-        (self.store, self.held) = (None, OpenReads::default());
+        self.store = None;
+        self.held = OpenReads::default();
         let store = match Store::open_embedded(self.env.clone(), Path::new(DIR), &self.options) {
             Ok(store) => store,
             Err(e) => panic!("the store does not open: {e}"),
@@ -460,7 +463,9 @@ impl World {
             self.count("lost a tail");
         }
         self.records.truncate(last);
-        (self.durable, self.written, self.committed) = (last, last, last);
+        self.durable = last;
+        self.written = last;
+        self.committed = last;
         self.store = Some(store);
         assert_eq!(self.store().view().lsn(), Lsn(last as u64));
         self.check_visible();

@@ -150,8 +150,10 @@ impl Core {
                 // Another in-sync set would make this a change, which R35 may refuse.
                 return;
             }
-            (rule.mode, rule.min_in_sync) = (mode, min_in_sync);
-            (rule.policy.max_lag, rule.policy.accepts_loss) = (max_lag, accepts_loss);
+            rule.mode = mode;
+            rule.min_in_sync = min_in_sync;
+            rule.policy.max_lag = max_lag;
+            rule.policy.accepts_loss = accepts_loss;
             rule.members.iter_mut().for_each(|m| m.in_sync = caught_up.contains(&m.node));
         })
     }
@@ -187,7 +189,8 @@ impl Core {
         if known.is_some_and(|m| m.addr != addr || m.client_addr != client_addr) && self.may_change().is_ok() {
             let moved = |rule: &mut CommitRule| {
                 for m in rule.members.iter_mut().filter(|m| m.disk == from.disk) {
-                    (m.addr, m.client_addr) = (addr.clone(), client_addr.clone());
+                    m.addr = addr.clone();
+                    m.client_addr = client_addr.clone();
                 }
             };
             // The node asks again.
@@ -237,7 +240,9 @@ impl Core {
             }
             let part = rule.member(old).map_or(part, |m| self.part_with_new_disk(m.part, part));
             let in_sync = rule.commit_mode() != Mode::Sync;
-            let (node, disk, addr) = (from.node, from.disk, addr.clone());
+            let node = from.node;
+            let disk = from.disk;
+            let addr = addr.clone();
             self.replace_disk(old, Member { node, disk, part, in_sync, addr, client_addr, zone: String::new() })
         } else {
             let member = Member {
@@ -269,7 +274,8 @@ impl Core {
             self.rule().and_then(|rule| rule.member(old)).filter(|_| !self.may_degrade(|rule| replace(rule, &new)));
         let stalled = awaited.map(|member| self.stalled_for(member));
         if let Some(member) = awaited {
-            (new.in_sync, new.zone) = (true, member.zone.clone());
+            new.in_sync = true;
+            new.zone = member.zone.clone();
         }
         self.propose(|rule| replace(rule, &new))?;
         if let Role::Primary(state) = &mut self.role {
@@ -277,8 +283,8 @@ impl Core {
             state.peers.remove(&old);
             if let Some(stalled) = stalled {
                 let peer = state.peers.entry(new.disk).or_default();
-                (peer.last_heard_at, peer.last_progress_at) =
-                    (Some(self.facts.now), self.facts.now.saturating_sub(stalled));
+                peer.last_heard_at = Some(self.facts.now);
+                peer.last_progress_at = self.facts.now.saturating_sub(stalled);
             }
         }
         Ok(())
@@ -313,7 +319,9 @@ impl Core {
         let is_established = state.is_established;
         let samples = &mut state.commit_samples;
         if now.saturating_sub(samples.sampled_at) >= timeouts.read_lease {
-            (samples.older, samples.newer, samples.sampled_at) = (samples.newer, state.commit, now);
+            samples.older = samples.newer;
+            samples.newer = state.commit;
+            samples.sampled_at = now;
         }
         let needed = samples.older.max(state.epoch_start);
         for peer in state.peers.values_mut() {

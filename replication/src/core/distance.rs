@@ -37,10 +37,13 @@ impl RoundTrips {
         *shortest = if omits_shortest { took } else { took.min(*shortest) };
         // A node that was paused answers many old heartbeats at once. They are one sample.
         if sent >= self.counted_at {
-            (self.samples, self.counted_at) = (self.samples + 1, now);
+            self.samples = self.samples + 1;
+            self.counted_at = now;
         }
         if self.samples >= SAMPLES && now.saturating_sub(*began) >= WINDOW {
-            (self.measured, self.current, self.samples) = (Some(*shortest), None, 0);
+            self.measured = Some(*shortest);
+            self.current = None;
+            self.samples = 0;
         }
     }
 }

@@ -141,7 +141,8 @@ impl Core {
         // The primary stops before another one can be elected (R27).
         let has_read_lease =
             max_lag.is_some() && (now < self.leadership().read_lease_until || omits!(self, EarlyReadLease));
-        let (omits_bound, omits_count) = (omits!(self, MaxLag), omits!(self, UncommittedMax));
+        let omits_bound = omits!(self, MaxLag);
+        let omits_count = omits!(self, UncommittedMax);
         let Role::Primary(state) = &mut self.role else { return };
         let early_acks = &mut state.early_acks;
         let Some(max_lag) = max_lag else {

@@ -469,8 +469,11 @@ impl Core {
         let known = self.pre_vote.replies.values().map(|(_, r)| r.epoch);
         let highest = known.chain([self.promise.epoch, self.facts.last.epoch]).max().unwrap_or_default();
         let epoch = highest.next();
-        (self.promise.epoch, self.promise.primary) = (epoch, Some(self.me));
-        (self.deferred_vote, self.voting_for, self.primary_heard_at) = (None, None, None);
+        self.promise.epoch = epoch;
+        self.promise.primary = Some(self.me);
+        self.deferred_vote = None;
+        self.voting_for = None;
+        self.primary_heard_at = None;
         if !omits!(self, StoredVote) {
             self.save();
         }
@@ -596,7 +599,8 @@ impl Core {
         }
         for m in &mut rule.members {
             if m.disk == me {
-                (m.addr, m.client_addr) = (self.options.addr.clone(), self.options.client_addr.clone());
+                m.addr = self.options.addr.clone();
+                m.client_addr = self.options.client_addr.clone();
             } else if let Some(moved) = self.moved.get(&m.disk) {
                 (m.addr, m.client_addr) = moved.clone();
             }

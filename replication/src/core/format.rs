@@ -20,7 +20,8 @@ impl Core {
             && let Some(peer) = state.peers.get_mut(&disk)
             && peer.max_format != reads
         {
-            (peer.max_format, peer.max_format_since) = (reads, now);
+            peer.max_format = reads;
+            peer.max_format_since = now;
         }
     }
 

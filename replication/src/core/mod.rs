@@ -509,9 +509,11 @@ impl Core {
     pub fn revert_promise(&mut self, stored: Promise) {
         let now = self.facts.now;
         let mut core = Self::new(self.options.clone(), stored, now);
-        (core.random, core.max_format) = (self.random, self.max_format);
+        core.random = self.random;
+        core.max_format = self.max_format;
         core.claim = self.claim.clone();
-        (core.has_seen_primary, core.committed) = (self.has_seen_primary, self.committed);
+        core.has_seen_primary = self.has_seen_primary;
+        core.committed = self.committed;
         // The next attempt may fail as well.
         core.pre_vote.postpone(now + 2 * core.timeouts().read_lease);
         #[cfg(any(test, feature = "sim"))]

@@ -249,7 +249,8 @@ impl Core {
 
     /// Steps down if this node cannot lead anymore. Otherwise, sends heartbeats and proposes the changes that are due.
     pub(super) fn tick_primary(&mut self) {
-        let (timeouts, timeout) = (self.timeouts(), self.silence_timeout());
+        let timeouts = self.timeouts();
+        let timeout = self.silence_timeout();
         let now = self.facts.now;
         let me = self.me.disk;
         let (Role::Primary(state), Some(rule)) = (&mut self.role, self.promise.configuration.as_ref().map(|c| &c.rule))
@@ -415,7 +416,8 @@ impl Core {
         let Role::Primary(state) = &mut self.role else { return };
         let peer = state.peers.entry(disk).or_default();
         if stream >= peer.stream {
-            (peer.stream, peer.durable) = (stream, peer.durable.min(last));
+            peer.stream = stream;
+            peer.durable = peer.durable.min(last);
         }
     }
 
@@ -440,7 +442,8 @@ impl Core {
             let peer = state.peers.entry(disk).or_default();
             peer.last_heard_at = Some(now);
             if lsn > peer.durable {
-                (peer.durable, peer.last_progress_at) = (lsn, now);
+                peer.durable = lsn;
+                peer.last_progress_at = now;
             }
         }
         self.confirm_and_commit();

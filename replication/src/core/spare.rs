@@ -177,6 +177,7 @@ fn move_vote(rule: &mut CommitRule, voter: DiskId, spare: DiskId) {
 
 fn set_part(rule: &mut CommitRule, disk: DiskId, part: Part) {
     for member in rule.members.iter_mut().filter(|m| m.disk == disk) {
-        (member.part, member.in_sync) = (part, part == Part::Voter);
+        member.part = part;
+        member.in_sync = part == Part::Voter;
     }
 }

@@ -40,7 +40,9 @@ impl Core {
         if let Role::Primary(state) = &mut self.role
             && let Some(peer) = state.peers.get_mut(&disk)
         {
-            (peer.is_unfit, peer.is_full, peer.is_slow) = (is_unfit, is_full, is_slow);
+            peer.is_unfit = is_unfit;
+            peer.is_full = is_full;
+            peer.is_slow = is_slow;
             peer.has_remote_tables = has_remote_tables;
         }
     }

@@ -47,8 +47,10 @@ impl Core {
         // the candidate that this node voted for: an epoch has only one primary.
         let mut changed = (self.promise.epoch, self.promise.primary) != (epoch, Some(from));
         if changed {
-            (self.promise.epoch, self.promise.primary) = (epoch, Some(from));
-            (self.deferred_vote, self.voting_for) = (None, None);
+            self.promise.epoch = epoch;
+            self.promise.primary = Some(from);
+            self.deferred_vote = None;
+            self.voting_for = None;
         }
         self.role = Role::Following;
         self.note_primary();
@@ -77,7 +79,8 @@ impl Core {
         }
         let stored = stored(&self.promise.configuration);
         let sync_age = self.facts.sync_age;
-        let (is_unfit, LocalFacts { is_full, has_remote_tables, .. }) = (self.is_unfit(), self.facts);
+        let is_unfit = self.is_unfit();
+        let LocalFacts { is_full, has_remote_tables, .. } = self.facts;
         self.probe_voters();
         let is_slow = self.is_slow();
         let reaches = self.reached_members();
@@ -138,7 +141,8 @@ impl Core {
         if request.epoch <= self.promise.epoch {
             return;
         }
-        (self.promise.epoch, self.promise.primary) = (request.epoch, Some(request.candidate));
+        self.promise.epoch = request.epoch;
+        self.promise.primary = Some(request.candidate);
         self.step_down();
         if request.read_leases_given_up {
             self.planned_epoch = request.epoch;

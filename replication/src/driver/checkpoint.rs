@@ -148,7 +148,8 @@ impl Driver {
         let wanted = manifest_tables(&manifest).or_else(|e| peer_error(e.to_string()))?.tables;
         let is_remote = |table: &TableFile| in_base.contains(&table.blake3) && !receiver.tables.has(&table.into());
         let (remote, sent): (Vec<_>, Vec<_>) = wanted.iter().copied().partition(is_remote);
-        let (own, remote_bytes) = (Arc::clone(&receiver), remote.iter().map(|table| table.bytes).sum());
+        let own = Arc::clone(&receiver);
+        let remote_bytes = remote.iter().map(|table| table.bytes).sum();
         blocking(move || own.make_room(&wanted.iter().map(TableDigest::from).collect::<Vec<_>>(), remote_bytes))
             .await?;
         let dir = self.settings.dir.join(INCOMING);

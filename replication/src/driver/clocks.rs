@@ -186,7 +186,8 @@ impl Driver {
         let cluster = self.cluster();
         let members = cluster.configuration.iter().flat_map(|c| &c.rule.members);
         let voters: Vec<_> = members.filter(|m| m.part.votes()).map(|m| m.node).collect();
-        let (own, now) = (self.env.clock.wall(), self.now());
+        let own = self.env.clock.wall();
+        let now = self.now();
         let ahead = clocks.first_time(self.me(), &voters, minus(store.log().last().ts, own), now);
         let time = CommitTs(own.0.saturating_add_signed(ahead));
         clocks.learned = Some((time, now));

@@ -78,7 +78,8 @@ impl Driver {
     }
 
     fn write_commit(&self, bytes: &[u8]) -> std::io::Result<()> {
-        let (fs, path) = (&self.env.fs, self.settings.dir.join(NAME));
+        let fs = &self.env.fs;
+        let path = self.settings.dir.join(NAME);
         fs.open(&path, OpenMode::Write).or_else(|_| fs.open(&path, OpenMode::CreateNew))?.write_all_at(bytes, 0)
     }
 }

@@ -51,7 +51,8 @@ impl Driver {
         let mut last = Lsn::MAX;
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let (this, began) = (Arc::clone(&self), self.now());
+            let this = Arc::clone(&self);
+            let began = self.now();
             self.disk.lock().running_since = Some(began);
             let mut test = spawn_blocking(move || this.run_disk_test(began));
             loop {
@@ -87,7 +88,8 @@ mod tests {
     #[test]
     fn a_disk_is_slow_after_two_slow_tests_or_a_stall_and_until_a_fast_one() {
         let sync_ms = |times: [u64; 2], running| {
-            let (times, running_since) = (times.map(Duration::from_millis), Some(Duration::ZERO));
+            let times = times.map(Duration::from_millis);
+            let running_since = Some(Duration::ZERO);
             DiskTestState { running_since, idle_since: None, times }
                 .sync_time(Duration::from_millis(running))
                 .as_millis()

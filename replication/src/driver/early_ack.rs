@@ -164,7 +164,8 @@ impl Driver {
 }
 
 fn find_fillers(store: &Store) -> Result<Vec<Range<Lsn>>> {
-    let (mut runs, mut empty) = (Vec::<Range<Lsn>>::new(), Vec::new());
+    let mut runs = Vec::<Range<Lsn>>::new();
+    let mut empty = Vec::new();
     Batch::new().encode(&mut empty);
     let mut reader = store.log().reader(store.committed().get().next())?;
     while let Some(chunk) = reader.next(Lsn::MAX, 1 << 20)? {

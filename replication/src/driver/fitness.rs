@@ -23,7 +23,8 @@ impl Driver {
     /// Tells the core whether the store is damaged, rejects writes or cannot fetch its tables, and hands over in that case.
     pub(super) async fn watch_fitness(self: Arc<Self>, store: Arc<Store>) {
         let mut damaged_since = None;
-        let (mut handed_over_at, mut may_hand_over_at) = (Duration::ZERO, Duration::ZERO);
+        let mut handed_over_at = Duration::ZERO;
+        let mut may_hand_over_at = Duration::ZERO;
         let mut logged = Vec::new();
         while let Ok(damage) = damage(&store).await {
             for what in damage.iter().filter(|what| !logged.contains(*what)) {

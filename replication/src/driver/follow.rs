@@ -320,7 +320,9 @@ impl Driver {
                 if acks.send(ack).await.is_err() {
                     return;
                 }
-                (acked, answered, late_at) = (durable, newest.messages, Instant::now() + 2 * Timeouts::SITE.heartbeat);
+                acked = durable;
+                answered = newest.messages;
+                late_at = Instant::now() + 2 * Timeouts::SITE.heartbeat;
                 continue;
             }
             let goes_on = tokio::select! {

@@ -42,7 +42,8 @@ pub(super) struct IncomingTables {
 
 impl IncomingTables {
     pub(super) fn new(env: &Env, data_dir: &Path) -> Self {
-        let (dir, may_exist) = (data_dir.join(INCOMING).join(TABLES), AtomicBool::new(true));
+        let dir = data_dir.join(INCOMING).join(TABLES);
+        let may_exist = AtomicBool::new(true);
         Self { env: env.clone(), data_dir: data_dir.to_owned(), dir, verified: Mutex::default(), may_exist }
     }
 
@@ -51,7 +52,8 @@ impl IncomingTables {
         self.may_exist.store(true, Ordering::Relaxed);
         staged_transfer::clean(&self.env, &self.data_dir)?;
         create_dir_synced(&*self.env.fs, &self.dir)?;
-        let (mut known, mut unverified) = (std::mem::take(&mut *self.verified.lock()), Vec::new());
+        let mut known = std::mem::take(&mut *self.verified.lock());
+        let mut unverified = Vec::new();
         for name in self.env.fs.list(&self.dir).map_err(|e| Error::io("list", &self.dir, e))? {
             match parse_table_name(&name).map(|id| known.remove(&id).ok_or(id)) {
                 Some(Ok(table)) => _ = self.verified.lock().insert(table.id, table),
@@ -153,7 +155,9 @@ impl IncomingTables {
 
 fn hash_file(id: u128, file: &dyn File) -> std::io::Result<TableDigest> {
     const READ_BYTES: usize = 256 << 10;
-    let (bytes, mut hash, mut buffer) = (file.len()?, blake3::Hasher::new(), Vec::new());
+    let bytes = file.len()?;
+    let mut hash = blake3::Hasher::new();
+    let mut buffer = Vec::new();
     for offset in (0..bytes).step_by(READ_BYTES) {
         buffer.resize(usize::try_from(bytes - offset).map_or(READ_BYTES, |left| left.min(READ_BYTES)), 0);
         read_exact_at(file, &mut buffer, offset)?;

@@ -116,7 +116,8 @@ impl Driver {
         known: Vec<[u8; 32]>,
         out: &PartSender<CheckpointPart>,
     ) -> Result<Position, String> {
-        let (own, files) = (Arc::clone(&store), store.tree().checkpoint_files(&dir));
+        let own = Arc::clone(&store);
+        let files = store.tree().checkpoint_files(&dir);
         let made = blocking(move || make_checkpoint(&own, &dir)).await.map_err(|e| e.to_string())?;
         let (epochs, Checkpoint { position, mut tables, manifest }) = made;
         let Identity { cluster, timeline } = store.identity();

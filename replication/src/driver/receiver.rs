@@ -80,13 +80,15 @@ impl TransferReceiver {
         let Driver { env, settings, .. } = &*self.driver;
         self.tables.keep_only(wanted)?;
         let size = |tables: &[TableDigest]| tables.iter().fold(0_u64, |sum, table| sum.saturating_add(table.bytes));
-        let (done, total) = (size(&self.tables.list()), size(wanted));
+        let done = size(&self.tables.list());
+        let total = size(wanted);
         let needed = (total - done).saturating_add(settings.options.segment_bytes);
         // A file system that does not say is taken to have enough space.
         if let Some(free) = self.driver.space_for_transfer()
             && free < needed
         {
-            let (needed, free) = (needed >> 20, free >> 20);
+            let needed = needed >> 20;
+            let free = free >> 20;
             let has_old_data =
                 env.fs.list(&settings.dir).is_ok_and(|all| all.iter().any(|name| name.starts_with(REPLACED)));
             let hint = if has_old_data {
@@ -124,7 +126,8 @@ impl TransferReceiver {
             let mut table = None;
             let (mut chunk, mut end) = next_chunk(&mut parts).await;
             loop {
-                let (this, to_sync) = (Arc::clone(self), &to_sync);
+                let this = Arc::clone(self);
+                let to_sync = &to_sync;
                 let written = async move {
                     let (table, requests) = blocking(move || this.write(table, chunk)).await?;
                     for request in requests {
@@ -136,12 +139,14 @@ impl TransferReceiver {
                     return written.await.and(end);
                 }
                 let (written, next) = tokio::join!(written, next_chunk(&mut parts));
-                (table, (chunk, end)) = (written?, next);
+                table = written?;
+                (chunk, end) = next;
             }
         };
         let syncing = async move {
             loop {
-                let (this, mut requests) = (Arc::clone(self), Vec::new());
+                let this = Arc::clone(self);
+                let mut requests = Vec::new();
                 if unsynced.recv_many(&mut requests, backlog).await == 0 {
                     return Ok(());
                 }

@@ -98,7 +98,8 @@ impl Driver {
     /// # Errors
     /// Why that did not happen, or that the outcome is not known.
     pub async fn switch_over(self: &Arc<Self>, to: Option<NodeId>) -> Result<NodeId, RequestError> {
-        let (epoch, mut cluster) = (self.role.borrow().epoch, self.cluster.subscribe());
+        let epoch = self.role.borrow().epoch;
+        let mut cluster = self.cluster.subscribe();
         self.hand_over(to, HAND_OVER_PATIENCE).await?;
         // A primary commits together with its first confirmation (R9).
         let successor = |view: &ClusterView| {
@@ -126,7 +127,8 @@ impl Driver {
         let timeouts = self.timeouts();
         let mut role = self.role();
         self.step(Event::HandOver { to, patience })?;
-        let (me, acknowledged) = (self.me(), self.store().map(|store| store.durable().get()));
+        let me = self.me();
+        let acknowledged = self.store().map(|store| store.durable().get());
         let acknowledges_early = self.cluster().configuration.as_ref().is_some_and(|c| c.rule.max_lag().is_some());
         let _ = tokio::time::timeout(patience + 2 * timeouts.timeout, role.wait_for(|r| !r.is_handing_over)).await;
         // The next primary is asked only when everything is committed. One that was elected meanwhile may lack writes.

@@ -255,7 +255,9 @@ impl Driver {
 
     /// Tells the core about every advance of the local durable LSN.
     async fn watch_durable(self: Arc<Self>, store: Arc<Store>) {
-        let (runtime, told, durable) = (tokio::runtime::Handle::current(), AtomicU64::new(0), store.durable().clone());
+        let runtime = tokio::runtime::Handle::current();
+        let told = AtomicU64::new(0);
+        let durable = store.durable().clone();
         let tell: Arc<dyn Fn() + Send + Sync> = Arc::new(move || {
             let at = durable.get();
             if told.swap(at.0, Ordering::SeqCst) != at.0 {

@@ -163,7 +163,8 @@ impl Driver {
     fn note_welcome(&self, store: &Store, hello: &Hello, method: CatchUpMethod) -> Option<(Lsn, Arc<Slot>)> {
         // This retains the log until the replica has a slot of its own.
         let transfer = self.claim_transfer(hello.last);
-        let (oldest, end) = (store.log().oldest(), store.appended().get());
+        let oldest = store.log().oldest();
+        let end = store.appended().get();
         {
             let mut peers = self.peers.lock();
             let streams = peers.entry(hello.from.node).or_default();
@@ -191,7 +192,8 @@ impl Driver {
         let streams = peers.entry(node).or_default();
         streams.opened += 1;
         // The replica may have replaced what it had on disk earlier.
-        (streams.progress.connected, streams.progress.durable) = (true, Lsn::ZERO);
+        streams.progress.connected = true;
+        streams.progress.durable = Lsn::ZERO;
         streams.opened
     }
 
@@ -293,7 +295,8 @@ impl Driver {
                     false => block_in_place(|| reader.next(head, MESSAGE_BYTES)),
                 };
                 if let Some(chunk) = chunk? {
-                    (sent, records) = (chunk.last, chunk.bytes);
+                    sent = chunk.last;
+                    records = chunk.bytes;
                 }
             }
             let newest_ack = newest_ack.get();
@@ -344,7 +347,8 @@ async fn until_message_due(
     (committed, sent_commit): (&Watermark, Lsn),
     mut quiet: Pin<&mut Sleep>,
 ) -> std::result::Result<(), Closed> {
-    let (idle, expects_commit) = (2 * Timeouts::SITE.heartbeat, sent_commit < sent);
+    let idle = 2 * Timeouts::SITE.heartbeat;
+    let expects_commit = sent_commit < sent;
     quiet.as_mut().reset(Instant::now() + if expects_commit { COMMIT_DELAY } else { idle });
     let without_records = async {
         quiet.await;
@@ -371,7 +375,8 @@ mod tests {
         let ms = Duration::from_millis;
         for (is_record, after, due) in [(true, 2, 2), (true, 30, 30), (false, 0, 5), (false, 30, 30), (false, 900, 100)]
         {
-            let (appended, committed) = (Watermark::new(Lsn(7)), Watermark::new(Lsn(6)));
+            let appended = Watermark::new(Lsn(7));
+            let committed = Watermark::new(Lsn(6));
             let began = Instant::now();
             let mut quiet = pin!(tokio::time::sleep(Duration::ZERO));
             let raise = async {

@@ -193,7 +193,8 @@ impl Driver {
         let round_trips = core.round_trips();
         let members_read = core.members_read();
         let has_live_primary = core.primary_is_alive();
-        let (caught_up, with_remote_tables) = (core.caught_up(), core.with_remote_tables());
+        let caught_up = core.caught_up();
+        let with_remote_tables = core.with_remote_tables();
         self.cluster.send_if_modified(|view| {
             let is_same = view.configuration.as_ref().map(Configuration::stored) == stored
                 && view.round_trips == round_trips

@@ -137,7 +137,8 @@ impl Driver {
         let now = self.env.clock.monotonic();
         let age = |since: Option<Duration>| since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
         let disk = *self.disk.lock();
-        let (sync_age, sync_time) = (age(disk.idle_since), disk.sync_time(now));
+        let sync_age = age(disk.idle_since);
+        let sync_time = disk.sync_time(now);
         let Some(store) = self.store() else { return LocalFacts { now, sync_age, sync_time, ..LocalFacts::default() } };
         let (last, log_bytes) = store.log().last_with_bytes();
         let durable = store.durable().get();
@@ -150,7 +151,8 @@ impl Driver {
         let sync_age = sync_age.max(age(inner.waits_since));
         let last = LogEnd { epoch: last.epoch, lsn: last.lsn };
         let is_unfit = self.is_unfit.load(Ordering::Relaxed);
-        let (is_full, has_remote_tables) = (store.is_disk_full(), self.has_remote_tables.load(Ordering::Relaxed));
+        let is_full = store.is_disk_full();
+        let has_remote_tables = self.has_remote_tables.load(Ordering::Relaxed);
         LocalFacts { now, last, log_bytes, has_data: true, sync_age, sync_time, is_unfit, is_full, has_remote_tables }
     }
 

@@ -89,7 +89,8 @@ impl Driver {
     }
 
     pub(super) async fn base_to_offer(&self, store: &Arc<Store>) -> Option<u128> {
-        let (source, store) = (self.settings.table_source.clone()?, Arc::clone(store));
+        let source = self.settings.table_source.clone()?;
+        let store = Arc::clone(store);
         tokio::time::timeout(OFFER_TIMEOUT, spawn_blocking(move || source.base_to_offer(&store))).await.ok()?.ok()?
     }
 }

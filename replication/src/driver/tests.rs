@@ -262,7 +262,8 @@ async fn a_replica_that_needs_more_log_during_its_transfer_than_is_retained_is_r
 async fn large_primary(has_log_limit: bool) -> (Running, Arc<Store>) {
     let (node, store) = primary(node_with(&[], |settings| settings.options.has_log_limit = has_log_limit)).await;
     for key in 0..50_u8 {
-        let (mut batch, mut value) = (Batch::new(), [0; 8000]);
+        let mut batch = Batch::new();
+        let mut value = [0; 8000];
         blake3::Hasher::new().update(&[key]).finalize_xof().fill(&mut value);
         batch.put(&[key], &value).unwrap();
         store.append(store.log().last().epoch, &batch, &[]).unwrap();
@@ -395,8 +396,9 @@ async fn the_reason_why_a_node_does_not_lead_is_no_trouble_once_it_hears_a_prima
         sync_age: Duration::ZERO,
         progress: Default::default(),
     };
-    let (from_addr, client_addr, zone) = ("host-2".into(), String::new(), String::new());
-    let heartbeat = Envelope { from: OTHER, from_addr, client_addr, zone, to: None, message };
+    let from_addr = "host-2".into();
+    let heartbeat =
+        Envelope { from: OTHER, from_addr, client_addr: String::new(), zone: String::new(), to: None, message };
     until("the end of the trouble", || {
         node.driver.receive(heartbeat.clone(), SenderInfo::default());
         role.borrow().trouble.is_none()
@@ -425,8 +427,15 @@ async fn a_hello_for_another_disk_makes_an_empty_node_wait_for_its_cluster() {
     };
     ended(node.driver.serve_replica(hello, mpsc::channel(1).1).await).await;
     assert!(!is_known().await);
-    let (from_addr, client_addr, zone) = ("host-2".to_owned(), String::new(), String::new());
-    let probe = Envelope { from: OTHER, from_addr, client_addr, zone, to: Some(old_disk), message: Message::Probe };
+    let from_addr = "host-2".to_owned();
+    let probe = Envelope {
+        from: OTHER,
+        from_addr,
+        client_addr: String::new(),
+        zone: String::new(),
+        to: Some(old_disk),
+        message: Message::Probe,
+    };
     node.driver.receive(probe, SenderInfo::default());
     assert!(is_known().await);
     assert_eq!(node.driver.missed_by().as_deref(), Some("host-2"));

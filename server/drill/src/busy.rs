@@ -26,7 +26,8 @@ pub(super) fn why(ticks: Option<(CpuTicks, CpuTicks)>, samples: &[CallSample]) -
 /// Sums up [`why`] for all runs of a comparison. `report.json` has the reason of each.
 pub(super) fn warning(runs: &[Option<&str>]) -> Option<String> {
     let first = runs.iter().flatten().next()?;
-    let (busy, all) = (runs.iter().flatten().count(), counted(runs.len(), "run"));
+    let busy = runs.iter().flatten().count();
+    let all = counted(runs.len(), "run");
     let example = if busy > 1 { "for example, " } else { "" };
     Some(format!("This machine was too busy in {busy} of {all}, so do not compare the latencies: {example}{first}."))
 }

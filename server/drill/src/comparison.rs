@@ -152,7 +152,8 @@ impl Measure {
     }
 
     fn has_changed(&self, old: f64, new: f64) -> bool {
-        let (less, more) = (old.min(new), old.max(new));
+        let less = old.min(new);
+        let more = old.max(new);
         (less == 0.0 && more > 0.0) || more - less >= self.least.max(NOISE * less)
     }
 
@@ -167,7 +168,8 @@ impl Measure {
 
 /// Compares the worst runs of each scenario and mode.
 pub fn compare(old: &Value, new: &Value) -> ReportComparison {
-    let (before, after) = (scenarios(old), scenarios(new));
+    let before = scenarios(old);
+    let after = scenarios(new);
     let names = before.keys().chain(after.keys());
     let mut out = ReportComparison {
         old_version: text(old, "version").to_owned(),
@@ -194,7 +196,8 @@ pub fn compare(old: &Value, new: &Value) -> ReportComparison {
             add("verdict", was.1.to_owned(), is.1.to_owned(), is < was);
         }
         for measure in &MEASURES {
-            let (was, is) = (measure.worst(old_runs), measure.worst(new_runs));
+            let was = measure.worst(old_runs);
+            let is = measure.worst(new_runs);
             match (was, is) {
                 (None, None) => {}
                 (Some(was), Some(is)) if !measure.has_changed(was, is) => out.unchanged += 1,

@@ -234,7 +234,8 @@ fn parse(text: &str) -> anyhow::Result<LedgerContents> {
             LedgerEntry::Outcome { id, at_us, outcome } => {
                 let attempt = attempts.get_mut(&id).filter(|a| a.replied_us == u64::MAX);
                 let attempt = attempt.with_context(|| format!("line {}: an outcome without a write ({id})", n + 1))?;
-                (attempt.replied_us, attempt.reply) = (at_us, outcome);
+                attempt.replied_us = at_us;
+                attempt.reply = outcome;
             }
             LedgerEntry::Mark { .. } | LedgerEntry::Reverted { .. } => {}
         }

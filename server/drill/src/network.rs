@@ -138,7 +138,9 @@ impl Network {
             while let Ok((near, peer)) = listener.accept().await {
                 // Errors are ignored: the sites reconnect, as after any broken connection.
                 while connections.try_join_next().is_some() {}
-                let (source, address, conditions) = (source.clone(), address.clone(), conditions.clone());
+                let source = source.clone();
+                let address = address.clone();
+                let conditions = conditions.clone();
                 connections.spawn(async move {
                     // Finding the source can take milliseconds, in which other connections must not wait.
                     let from = spawn_blocking(move || source(peer.port())).await?;

@@ -261,7 +261,8 @@ async fn measure(
         let age_s = |us: u64| (listed_s - us as f64 / 1e6 + result.time_ahead_s.unwrap_or(0.0)).max(0.0);
         // With clocks that differ, only "nothing" is known.
         let measured_s = first_us.map_or(Some(0.0), |us| result.age_s.and(Some(age_s(us))));
-        (result.rpo_basis, result.rpo.measured_s) = (RpoBasis::Cluster, measured_s);
+        result.rpo_basis = RpoBasis::Cluster;
+        result.rpo.measured_s = measured_s;
     }
     Ok(())
 }

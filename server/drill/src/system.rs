@@ -105,7 +105,8 @@ mod tests {
     fn lsof_finds_the_process_that_has_connected() {
         let mut ended = Command::new("true").spawn().unwrap();
         ended.wait().unwrap();
-        let (own, parent) = (std::process::id(), std::os::unix::process::parent_id());
+        let own = std::process::id();
+        let parent = std::os::unix::process::parent_id();
         let among = |pids: &[u32]| owner_of_own_connection(|local, remote, _| owner_by_lsof(local, remote, pids));
         assert_eq!(among(&[parent, ended.id(), own]), Some(own));
         assert_eq!(among(&[parent]), None);

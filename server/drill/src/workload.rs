@@ -192,7 +192,8 @@ impl Workload {
     /// Fails if the cluster or the ledger cannot be read.
     pub async fn compare_so_far(&self, client: &Client) -> anyhow::Result<(CheckResult, u64)> {
         self.check()?;
-        let (begun_us, reads) = (self.clock.us(), self.reads());
+        let begun_us = self.clock.us();
+        let reads = self.reads();
         let (mut found, _) = read_all(client, ReadOptions::default()).await.context("cannot read the data")?;
         let path = self.ledger.path().to_owned();
         let comparing = spawn_blocking(move || {

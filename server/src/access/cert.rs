@@ -208,7 +208,8 @@ pub(crate) fn create_client(dir: &Path, name: &str, rights: Rights, days: u32) -
 
 fn renew(args: &RenewArgs) -> anyhow::Result<CreateOutput> {
     let RenewArgs { name, location: DirArgs { dir }, days } = args;
-    let (issuer, file) = (issuer(dir)?, format!("{}.crt", name.trim_end_matches(".crt")));
+    let issuer = issuer(dir)?;
+    let file = format!("{}.crt", name.trim_end_matches(".crt"));
     let path = dir.join(&file);
     let refuse = |what: String, next: &str| Hint { what, next: next.to_owned(), exit: Exit::Failed };
     let pem =

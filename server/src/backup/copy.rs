@@ -97,7 +97,8 @@ pub(super) async fn run(global: &GlobalArgs, args: CopyArgs) -> anyhow::Result<E
         .advise(timeline)
         .await?;
     let lsn = state.end(timeline).map_or(0, |end| end.lsn.0);
-    let (repository, to) = (from.url().to_owned(), to.url().to_owned());
+    let repository = from.url().to_owned();
+    let to = to.url().to_owned();
     let report = Report { repository, to, copied: state.stats(), lsn, seconds: progress.seconds() };
     output::print(global.output, &report, || text(&report))?;
     Ok(Exit::Ok)

@@ -55,7 +55,8 @@ impl<'a> FailedRequest<'a> {
     }
 
     async fn explain(&self, error: Error) -> anyhow::Error {
-        let (url, as_of) = (self.repository.url(), self.repository.as_of());
+        let url = self.repository.url();
+        let as_of = self.repository.as_of();
         let object = match &error {
             _ if !url.starts_with("s3:") || error.is_frozen() => return error.into(),
             Error::WrongKey { .. } => return with_runbook(error, "somebody else has changed the key"),

@@ -52,7 +52,8 @@ pub(super) async fn check(
     (endpoint, status): (&str, &StatusResponse),
     repository: &Repository,
 ) -> mainstay_backup::Result<Result<RepositoryRelation, RepositoryMismatch>> {
-    let (url, timelines) = (repository.url(), repository.timelines_by_age().await?);
+    let url = repository.url();
+    let timelines = repository.timelines_by_age().await?;
     // At an earlier time, the present timeline may not have begun.
     let has_timeline = timelines.iter().any(|timeline| timeline.to_string() == status.timeline)
         || repository.as_of().is_some() && status.archived_lsn > 0;

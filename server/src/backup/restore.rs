@@ -304,7 +304,8 @@ async fn restore(
     data: &Path,
     stop: &CancellationToken,
 ) -> anyhow::Result<Exit> {
-    let (started, began_us) = (clock(), time::now_us());
+    let started = clock();
+    let began_us = time::now_us();
     let planning = async {
         let planned = args.plan_when_archived(global, repository).await;
         if args.to_time.is_some() {
@@ -343,7 +344,8 @@ async fn restore(
     }
     let (followed, restored) = mainstay_backup::restore(repository, &plan, data, &options).await?;
     announce_plan(global.output, &plan, &followed);
-    let (exit, plan) = (exit(&followed), followed);
+    let exit = exit(&followed);
+    let plan = followed;
     let (settings, doubt) = newest_settings(&plan, contents.lock().settings.take());
     if !args.new_cluster {
         let begun = Recovery::of_restore(&plan, &restored, time::now_us()).with_failure(args.failed_at);

@@ -89,7 +89,8 @@ mod tests {
     fn a_restore_waits_only_while_that_can_help() {
         const S: u64 = 1_000_000;
         let seconds = |target, end| patience(target, end * S, 1000 * S).as_secs();
-        let (past, future) = (WaitTarget::Time(995 * S), WaitTarget::Time(1001 * S));
+        let past = WaitTarget::Time(995 * S);
+        let future = WaitTarget::Time(1001 * S);
         assert_eq!([past, future, WaitTarget::Record, WaitTarget::Changes].map(|w| seconds(w, 990)), [30, 0, 10, 3]);
         assert_eq!([past, WaitTarget::Record, WaitTarget::Changes].map(|w| seconds(w, 960)), [0; 3]);
         // The clock of the cluster may be ahead.

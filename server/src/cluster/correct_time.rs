@@ -32,7 +32,8 @@ pub struct CorrectTimeArgs {
 /// Describes how the cluster's time differs from the clocks of its machines, and what the correction does.
 fn describe(c: CorrectTimeResponse, is_done: bool) -> String {
     let more = if c.more { "at least " } else { "" };
-    let (keys, wait) = (c.expiring_keys, size::millis(c.offset_ms.unsigned_abs().saturating_mul(10)));
+    let keys = c.expiring_keys;
+    let wait = size::millis(c.offset_ms.unsigned_abs().saturating_mul(10));
     let effect = match (c.offset_ms < 0, is_done) {
         (true, false) => format!("setting it forward lets {more}{} expire at once", counted(keys, "key")),
         (true, true) => format!("it was set forward, and {more}{} expired", counted_as(keys, "key has", "keys have")),

@@ -124,7 +124,8 @@ pub(super) async fn run(global: &GlobalArgs, DropHistoryArgs { yes, wait }: Drop
     let client = connect::client(global)?;
     let before = ask(global).await?;
     let lsn = client.drop_history().await?;
-    let (began, mut progress) = (Instant::now(), (0, Instant::now()));
+    let began = Instant::now();
+    let mut progress = (0, Instant::now());
     let report = loop {
         let now = status::ask(&client).await;
         let report = report(lsn, &before, &now);

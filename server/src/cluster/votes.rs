@@ -114,7 +114,9 @@ pub(super) async fn replace(global: &GlobalArgs, args: ReplaceArgs) -> anyhow::R
 /// Replaces the primary with a new voter. Retries until the timeout, because the command cannot be run again.
 async fn take_over(global: &GlobalArgs, old: u64, new: u64) -> anyhow::Result<()> {
     const PAUSE: Duration = Duration::from_millis(500);
-    let (client, patient, began) = (connect::client(global)?, connect::patient_client(global)?, Instant::now());
+    let client = connect::client(global)?;
+    let patient = connect::patient_client(global)?;
+    let began = Instant::now();
     let attempt = async || {
         if member(global, new).await?.1 == old {
             patient.switch_over(new).await?;

@@ -158,7 +158,8 @@ async fn in_parts(
     mut start: Vec<u8>,
     end: &[u8],
 ) -> anyhow::Result<Option<Written>> {
-    let (mut parts, mut last) = (Parts { args, keys: 0, lsns: None }, None);
+    let mut parts = Parts { args, keys: 0, lsns: None };
+    let mut last = None;
     let partly = |deleted| {
         format!("{} deleted; run the command again to delete the others", counted_as(deleted, "key was", "keys were"))
     };

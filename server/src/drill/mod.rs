@@ -295,7 +295,8 @@ impl DrillArgs {
 
     /// Rejects flags that belong to another scenario.
     fn check_scope(&self) -> anyhow::Result<()> {
-        let (is_chaos, is_restore) = (self.scenario == Selection::Chaos, self.scenario == Selection::Restore);
+        let is_chaos = self.scenario == Selection::Chaos;
+        let is_restore = self.scenario == Selection::Restore;
         let has_mode = self.mode != ["quorum"];
         let shapes_cluster = has_mode || self.nodes != 3 || self.sabotage.is_some();
         let has_store = self.scratch_repository.is_some();

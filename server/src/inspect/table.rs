@@ -134,8 +134,10 @@ fn list(format: OutputFormat, fs: &Arc<dyn Fs>, dir: &Path) -> anyhow::Result<Ex
         match TableView::open(fs, &path) {
             Ok(view) => {
                 let p = view.properties();
-                (row.deletes, row.range_deletes) = (p.deletes, p.range_deletes);
-                (row.min_lsn, row.max_lsn) = (p.lsns.0.0, p.lsns.1.0);
+                row.deletes = p.deletes;
+                row.range_deletes = p.range_deletes;
+                row.min_lsn = p.lsns.0.0;
+                row.max_lsn = p.lsns.1.0;
                 row.origin = Some(origin(p.origin));
                 (row.min_key, row.max_key) = p.keys.map(|(low, high)| (key_text(&low), key_text(&high))).unzip();
             }

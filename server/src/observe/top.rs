@@ -176,7 +176,8 @@ fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
         return vec![quiet("asking the nodes…")];
     }
     let (keys, slow) = state.traffic.merged.as_ref().map_or((&[][..], &[][..]), |t| (&t.busiest, &t.slow_requests));
-    let (mut out, mut hints) = (Vec::new(), vec![("q", "quit".to_owned())]);
+    let mut out = Vec::new();
+    let mut hints = vec![("q", "quit".to_owned())];
     let has_traffic = state.traffic.merged.is_some();
     if has_traffic {
         hints.extend([
@@ -233,7 +234,8 @@ fn share(wanted: [usize; 4], mut room: usize) -> [usize; 4] {
         // A table also has a head and an empty line.
         let lines = if rows[turn] == 0 && turn < 3 { 3 } else { 1 };
         if rows[turn] < wanted[turn] && lines <= room {
-            (rows[turn], room) = (rows[turn] + 1, room - lines);
+            rows[turn] = rows[turn] + 1;
+            room = room - lines;
         }
     }
     rows
@@ -314,7 +316,9 @@ mod tests {
     #[test]
     fn a_small_screen_has_room_for_four_keys_and_cuts_off_no_figure() {
         use mainstay_client::{BusyCaller, BusyKey, SlowRequest, TrafficResponse};
-        let (name, user, address) = ("long/".repeat(50), "scheduler".to_owned(), "10.100.200.17:54321".to_owned());
+        let name = "long/".repeat(50);
+        let user = "scheduler".to_owned();
+        let address = "10.100.200.17:54321".to_owned();
         let callers = vec![BusyCaller { user: user.clone(), address: address.clone(), rates: None }; 5];
         let busiest = vec![BusyKey { name: name.clone().into(), callers, ..Default::default() }; 20];
         let slow_requests =

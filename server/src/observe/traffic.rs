@@ -28,7 +28,8 @@ pub(super) async fn ask(client: &Client, answers: &[EndpointResponse], separator
     let nodes = answers.iter().filter(|(_, answer)| answer.as_ref().is_ok_and(|status| status.role() != Role::Witness));
     let asked =
         nodes.map(|(addr, _)| async move { client.traffic(addr, separator).await.map_err(|e| (addr.clone(), e)) });
-    let (mut all, mut missing) = (Vec::new(), Vec::new());
+    let mut all = Vec::new();
+    let mut missing = Vec::new();
     for answer in futures::future::join_all(asked).await {
         answer.map_or_else(|failed| missing.push(failed), |traffic| all.push(traffic));
     }
@@ -108,7 +109,8 @@ pub(super) fn slow_lines(requests: &[SlowRequest], columns: usize) -> Vec<Line> 
             Some(end) if end.strip_suffix(&[0]) == Some(&r.key) => escaped(&r.key),
             Some(end) => format!("{} to {}", escaped(&r.key), escaped(end)),
         };
-        let (request, took) = (format!("{} {keys}{}", r.operation, plus(r.more_keys)), millis(r.duration_us / 1000));
+        let request = format!("{} {keys}{}", r.operation, plus(r.more_keys));
+        let took = millis(r.duration_us / 1000);
         let took = if r.error.is_empty() { took } else { format!("{took}, {}", r.error) };
         let ago = if r.age_ms < 120_000 { format!("{} s", r.age_ms / 1000) } else { millis(r.age_ms) };
         vec![

@@ -296,7 +296,9 @@ async fn read_all(client: &Client, addr: &str, id: u64, rate: u64, read: &mut Sc
         };
         progress.update(m.bytes_done, m.bytes_total, || format!("of node {id}"));
         read.files = m.files_done.saturating_sub(m.files_gone);
-        (read.files_gone, read.bytes, read.unread_files) = (m.files_gone, m.bytes_done, m.unread_files);
+        read.files_gone = m.files_gone;
+        read.bytes = m.bytes_done;
+        read.unread_files = m.unread_files;
         read.unread = m.unread;
         total = Some(m.files_total);
     }

@@ -388,7 +388,8 @@ impl ClusterFacts {
 
     /// The number of connected members that have all tables on their disks. `None` without a primary.
     pub(crate) fn complete_copies(&self) -> Option<usize> {
-        let (primary, incomplete) = (self.primary()?, self.with_remote_tables());
+        let primary = self.primary()?;
+        let incomplete = self.with_remote_tables();
         let connected = primary.replicas.iter().filter(|r| r.is_connected).map(|r| r.id).chain([primary.id]);
         Some(connected.filter(|id| !incomplete.contains(id)).count())
     }

@@ -156,7 +156,8 @@ mod tests {
 
     #[test]
     fn only_rows_that_get_worse_are_named() {
-        let (usual, strict) = (sites(Mode::Sync, 2), sites(Mode::Sync, 3));
+        let usual = sites(Mode::Sync, 2);
+        let strict = sites(Mode::Sync, 3);
         assert!(worse(&strict, &usual).is_empty());
         assert_eq!(
             worse(&usual, &strict),

@@ -32,7 +32,8 @@ impl ObjectivesOverview {
         if let Some(ms) = archive.rto_ms.and_then(|ms| archive.assumptions.instant_within(ms)).filter(|_| is_too_slow) {
             rto += &format!(" Only a restore with --instant meets it, in {}.", about(ms));
         }
-        let (rpo_objective_ms, rto_objective_ms) = (archive.rpo_ms, archive.rto_ms);
+        let rpo_objective_ms = archive.rpo_ms;
+        let rto_objective_ms = archive.rto_ms;
         Self { rpo_objective_ms, rto_objective_ms, rpo_met, rto_met, sentences: vec![rpo, rto] }
     }
 }
@@ -91,7 +92,9 @@ mod tests {
     fn with(change: fn(&mut ArchiveFacts)) -> ObjectivesOverview {
         let mut facts = cluster(1);
         let a = archive(&mut facts);
-        (a.rpo_ms, a.rto_ms, a.predicted_restore_ms) = (Some(10_000), Some(900_000), Some(180_000));
+        a.rpo_ms = Some(10_000);
+        a.rto_ms = Some(900_000);
+        a.predicted_restore_ms = Some(180_000);
         change(a);
         ObjectivesOverview::new(primary(&mut facts))
     }

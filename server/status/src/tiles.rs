@@ -181,7 +181,9 @@ mod tests {
     fn with(change: fn(&mut ArchiveFacts)) -> Tiles {
         let mut facts = cluster(3);
         let a = archive(&mut facts);
-        (a.rpo_ms, a.rto_ms, a.predicted_restore_ms) = (Some(10_000), Some(900_000), Some(180_000));
+        a.rpo_ms = Some(10_000);
+        a.rto_ms = Some(900_000);
+        a.predicted_restore_ms = Some(180_000);
         change(a);
         tiles(&facts)
     }

@@ -76,7 +76,8 @@ fn rank_slow(mut requests: Vec<SlowRequest>) -> Vec<SlowRequest> {
 
 /// Adds up the entries with the same name, and puts the busiest keys and the slowest requests first.
 pub fn merge(nodes: impl IntoIterator<Item = TrafficResponse>) -> TrafficResponse {
-    let (mut keys, mut slow_requests) = (BTreeMap::<_, BusyKey>::new(), Vec::new());
+    let mut keys = BTreeMap::<_, BusyKey>::new();
+    let mut slow_requests = Vec::new();
     for node in nodes {
         slow_requests.extend(node.slow_requests);
         for BusyKey { name, is_prefix, is_rest, rates, callers } in node.busiest {

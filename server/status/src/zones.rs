@@ -60,7 +60,8 @@ fn survival(p: &PrimaryFacts, critical: &[String]) -> Option<String> {
 
 /// Says how long a stall can be before the primary's zone has the only copy of new writes.
 fn stall(p: &PrimaryFacts) -> Option<String> {
-    let (rule, wait) = (p.rule()?, Duration::from_millis(p.degrade_after_ms?));
+    let rule = p.rule()?;
+    let wait = Duration::from_millis(p.degrade_after_ms?);
     let setting = format!("node.degrade_after is {} on the primary", time::duration(wait));
     let own = &rule.member(rule.primary)?.zone;
     let voters = rule.members.iter().filter(|m| m.part == Part::Voter);

@@ -21,8 +21,11 @@ impl Worker for Counter {
 #[test]
 fn a_worker_waits_for_the_disk_and_pauses_and_ends_with_its_process() {
     let story = async {
-        let (process, wake, steps) = (Process::new("p", || ()), Wake::new(), Arc::default());
-        let (own, counter) = (wake.clone(), Counter(Arc::clone(&steps)));
+        let process = Process::new("p", || ());
+        let wake = Wake::new();
+        let steps = Arc::default();
+        let own = wake.clone();
+        let counter = Counter(Arc::clone(&steps));
         let worker = process.spawn(async { WorkerThread::spawn("counter", own, counter) }).await.unwrap().unwrap();
         let mut seen = Vec::new();
         let changes: [fn(&Process); 6] =

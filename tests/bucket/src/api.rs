@@ -143,7 +143,9 @@ fn list(contents: &Contents, behavior: &Behavior, request: &Request) -> Answer {
     let from =
         after.map(|after| if is_included { after } else { after + "\0" }).unwrap_or_default().max(prefix.clone());
     let in_folders = request.parameter("delimiter").is_some();
-    let (mut found, mut page, mut end) = (entries(contents, &from), Vec::<Entry>::new(), String::new());
+    let mut found = entries(contents, &from);
+    let mut page = Vec::<Entry>::new();
+    let mut end = String::new();
     while let Some(entry) = found.next().filter(|(name, ..)| name.starts_with(&prefix)) {
         if let Some((folder, _)) =
             entry.0.strip_prefix(&prefix).and_then(|rest| rest.split_once('/')).filter(|_| in_folders)

@@ -114,7 +114,9 @@ impl Connection {
             headers.insert(name.to_lowercase(), value.trim().to_owned());
         }
         let mut body = vec![0; headers.get("content-length").and_then(|n| n.parse().ok()).unwrap_or(0)];
-        let (start, rate, mut done) = (Instant::now(), rate(), 0);
+        let start = Instant::now();
+        let rate = rate();
+        let mut done = 0;
         for chunk in body.chunks_mut(CHUNK) {
             self.0.read_exact(chunk)?;
             done += chunk.len();
@@ -128,7 +130,8 @@ impl Connection {
         let stream = self.0.get_mut();
         let head = format!("HTTP/1.1 {status} \r\n{headers}content-length: {}\r\n\r\n", body.len());
         stream.write_all(head.as_bytes())?;
-        let (start, mut done) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut done = 0;
         for chunk in answer.body_for(request).chunks(CHUNK) {
             done += chunk.len();
             keep_pace(start, done, rate);

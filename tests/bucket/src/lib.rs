@@ -110,14 +110,13 @@ impl Bucket {
         let bound = TcpListener::bind("127.0.0.1:0").and_then(|l| Ok((l.local_addr()?.port(), l)));
         let (number, listener) = bound.expect("a free port");
         let is_closed = Arc::new(AtomicBool::new(false));
-        let (behavior, answer, requests, sent_bytes) = Default::default();
         let port = Arc::new(Port {
             number,
             contents,
-            behavior,
-            answer,
-            requests,
-            sent_bytes,
+            behavior: Default::default(),
+            answer: Default::default(),
+            requests: Default::default(),
+            sent_bytes: Default::default(),
             is_closed: Arc::clone(&is_closed),
         });
         let weak = Arc::downgrade(&port);

@@ -101,7 +101,8 @@ async fn alone(scratch: &Scratch, bucket: &Bucket, retained: &str) -> (TestNode,
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_primary_that_is_stopped_just_after_its_fence_archives_the_rest() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let (mut node, client, _) = alone(&scratch, &bucket, "1GiB").await;
     client.put("last", "1").await.unwrap();
     node.kill();
@@ -129,7 +130,8 @@ fn attention(node: &TestNode) -> (String, u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_warns_before_unarchived_log_is_deleted() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let (node, client, end) = alone(&scratch, &bucket, "4MiB").await;
     let mut written = Written::default();
     // While half of the room is left, `status` only names the refusal and that room.
@@ -161,7 +163,8 @@ async fn status_warns_before_unarchived_log_is_deleted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_with_a_damaged_log_continues_its_archive_after_a_gap() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let (mut node, client, end) = alone(&scratch, &bucket, "1GiB").await;
     let endpoint = node.client.clone();
     check_refusal(&node.run(&["backup", "create", "--accept-gap"]), "no gap to accept", 1, &["has no gap to accept"]);

@@ -14,7 +14,8 @@ const MONTH: Duration = Duration::from_secs(30 * 86_400);
 
 /// Returns the dollars per month of three nodes, and those of their standby.
 async fn monthly(is_busy: bool, failovers: usize) -> [f64; 2] {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let args = ["--repository", &bucket.url(), "--set", "archive.test_restore_interval_s=0"];
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &args);
     cluster.start();
@@ -33,7 +34,9 @@ async fn monthly(is_busy: bool, failovers: usize) -> [f64; 2] {
     bucket.set(Behavior { delay: Duration::from_millis(30), ..Behavior::default() });
     let client = cluster.client();
     let spent = || [&bucket, &port].map(|port| port.requests().iter().map(Request::price).sum::<f64>());
-    let (before, earlier, started) = (spent(), bucket.requests().len(), Instant::now());
+    let before = spent();
+    let earlier = bucket.requests().len();
+    let started = Instant::now();
     let mut ticks = tokio::time::interval(Duration::from_millis(10));
     while started.elapsed() < COUNTED {
         ticks.tick().await;

@@ -39,7 +39,8 @@ impl Drop for Shop {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_example_is_killed_restored_and_served_by_a_cluster_that_loses_its_first_node() {
     let scratch = Scratch::new();
-    let (store, old) = (Bucket::start(), TestNode::new(&scratch, 9, &[]));
+    let store = Bucket::start();
+    let old = TestNode::new(&scratch, 9, &[]);
     let bucket = store.url();
     let mut command = Command::new(example("embed"));
     command.arg(&old.data).arg(&bucket).envs(no_cloud());
@@ -85,7 +86,8 @@ async fn the_example_is_killed_restored_and_served_by_a_cluster_that_loses_its_f
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_continues_the_repository_and_the_times_to_live_of_a_database() {
     let scratch = Scratch::new();
-    let (bucket, mut node) = (scratch.bucket(), TestNode::new(&scratch, 1, &[]));
+    let bucket = scratch.bucket();
+    let mut node = TestNode::new(&scratch, 1, &[]);
     let db = Db::open(&node.data).unwrap();
     let backups = Backups::builder(&bucket).schedule("every 6h").start(&db).unwrap();
     db.put("embedded", "1").unwrap();

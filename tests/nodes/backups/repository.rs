@@ -72,7 +72,8 @@ async fn a_repository_that_is_moved_away_has_no_gap_when_it_returns() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_an_operator_has_decided_for_a_replaced_cluster_status_names_what_still_hinders_it() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let args = ["--repository", &bucket.url(), "--archive-interval-ms", "50"];
     let mut old = TestNode::new(&scratch, 1, &args);
     old.args.extend(["--peers".to_owned(), format!("1={}", old.peer)]);
@@ -121,7 +122,8 @@ fn restored_keys(node: &TestNode, scratch: &Scratch, name: &str, from: &[&str]) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_bucket_that_loses_objects_is_repaired_or_status_says_what_is_lost() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let locked = Behavior { no_overwrite: true, no_delete: true, ..Behavior::default() };
     bucket.set(locked);
     let url = bucket.url();
@@ -172,7 +174,8 @@ async fn a_locked_bucket_that_loses_objects_is_repaired_or_status_says_what_is_l
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_audit_that_an_outage_interrupts_is_repeated_soon() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket.url()]);
     with_credentials(&mut node, "");
     node.start();
@@ -188,7 +191,8 @@ async fn an_audit_that_an_outage_interrupts_is_repeated_soon() {
 /// It would go on writing to the data directory, also after an operator has emptied that.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_test_restore_ends_with_its_node() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let flags = ["--repository", &bucket.url(), "--set", "archive.test_restore_interval_s=1"];
     let mut node = TestNode::new(&scratch, 1, &flags);
     with_credentials(&mut node, "");
@@ -204,8 +208,10 @@ async fn a_test_restore_ends_with_its_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_is_repaired_after_each_loss() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    let (mut node, url) = (node(&scratch), bucket.url());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
+    let mut node = node(&scratch);
+    let url = bucket.url();
     node.args.extend(["--copy-to", &url, "--set", "archive.test_restore_interval_s=2"].map(str::to_owned));
     with_credentials(&mut node, "");
     node.start();
@@ -224,8 +230,10 @@ async fn a_copy_is_repaired_after_each_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_stays_current_without_delaying_anything_and_stops_a_returning_cluster() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    let (url, key) = (bucket.url(), scratch.join("copy.key").display().to_string());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
+    let url = bucket.url();
+    let key = scratch.join("copy.key").display().to_string();
     succeed(&["backup", "create-key", &key]);
     let mut node = node(&scratch);
     let settings = [format!("copy.key_file={key}"), "archive.test_restore_interval_s=4".to_owned()];
@@ -317,7 +325,8 @@ fn doctor_leaves_no_repository_behind() {
 fn root_leaves_nothing_that_the_owner_of_a_repository_cannot_use() {
     const OWNER: u32 = 4711;
     let scratch = Scratch::new();
-    let (bucket, url) = (scratch.join("bucket"), scratch.bucket());
+    let bucket = scratch.join("bucket");
+    let url = scratch.bucket();
     let mut node = TestNode::new(&scratch, 1, &["--repository", &url]);
     std::fs::create_dir(&bucket).unwrap();
     std::os::unix::fs::chown(&bucket, Some(OWNER), Some(OWNER)).unwrap();

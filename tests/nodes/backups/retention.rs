@@ -82,7 +82,8 @@ async fn a_replica_takes_the_scheduled_base_backups_and_the_primary_does_if_no_r
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_command_takes_a_repository_for_that_of_another_cluster() {
     let scratch = Scratch::new();
-    let (url, other) = (scratch.bucket(), format!("file://{}", scratch.join("staging").display()));
+    let url = scratch.bucket();
+    let other = format!("file://{}", scratch.join("staging").display());
     let [mut production, mut staging, mut trial] = [(1, &url), (2, &other), (3, &url)]
         .map(|(id, url)| TestNode::new(&scratch, id, &["--repository", url, "--set", "backup.keep=1d"]));
     production.start();

@@ -48,7 +48,8 @@ async fn nodes_without_settings_continue_the_backups_until_an_operator_turns_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retention_policy_applies_only_to_its_repository_and_only_while_the_primary_sets_it() {
     let scratch = Scratch::new();
-    let (bucket, copy) = (scratch.bucket(), format!("file://{}", scratch.join("copy").display()));
+    let bucket = scratch.bucket();
+    let copy = format!("file://{}", scratch.join("copy").display());
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket, "--copy-to", &copy]);
     let plain = node.args.clone();
     let restart = async |node: &mut TestNode, policies: &[&str]| {
@@ -94,7 +95,9 @@ fn the_commands_for_the_configuration_refuse_a_bare_m() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_same_bucket_at_another_endpoint_is_created_but_not_in_another_region() {
-    let (scratch, old, new) = (Scratch::new(), Bucket::start(), Bucket::start());
+    let scratch = Scratch::new();
+    let old = Bucket::start();
+    let new = Bucket::start();
     let mut node = TestNode::new(&scratch, 1, &[]);
     node.env.extend(["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"].map(|name| (name.to_owned(), "test".to_owned())));
     let plain = node.args.clone();

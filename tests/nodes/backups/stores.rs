@@ -38,11 +38,13 @@ async fn with_tls(bucket: &Bucket, scratch: &Scratch, name: &str) -> u16 {
     let config = ServerConfig::builder_with_provider(Arc::new(mainstay_node::net::crypto_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let acceptor = TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).unwrap()));
-    let (listener, plain) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), bucket.endpoint().replace("http://", ""));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let plain = bucket.endpoint().replace("http://", "");
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            let (accepting, plain) = (acceptor.accept(client), plain.clone());
+            let accepting = acceptor.accept(client);
+            let plain = plain.clone();
             tokio::spawn(async move {
                 tokio::io::copy_bidirectional(&mut accepting.await?, &mut TcpStream::connect(plain).await?).await
             });
@@ -53,14 +55,16 @@ async fn with_tls(bucket: &Bucket, scratch: &Scratch, name: &str) -> u16 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_private_ca_can_be_trusted_and_other_errors_of_tls_name_their_remedy() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let dir = scratch.path().to_str().unwrap();
     succeed(&["cert", "create-ca", "--dir", dir]);
     succeed(&["cert", "create-node", "store", "--host", "127.0.0.1", "--dir", dir]);
     succeed(&["cert", "create-node", "nameless", "--dir", dir]);
     let url =
         async |name| format!("s3://bucket?endpoint=https://127.0.0.1:{}", with_tls(&bucket, &scratch, name).await);
-    let (store, ca) = (url("store").await, format!("{dir}/ca.crt"));
+    let store = url("store").await;
+    let ca = format!("{dir}/ca.crt");
     let trusted = [("AWS_CA_BUNDLE", &ca[..])];
     says(&store, &[], 1, &["UnknownIssuer", "AWS_CA_BUNDLE", "SSL_CERT_FILE"]);
     says(&store, &trusted, 1, &[REACHED]);
@@ -90,7 +94,8 @@ async fn a_private_ca_can_be_trusted_and_other_errors_of_tls_name_their_remedy()
 
 #[test]
 fn variables_reach_the_client_and_are_checked() {
-    let (bucket, proxy) = (Bucket::start(), Bucket::start());
+    let bucket = Bucket::start();
+    let proxy = Bucket::start();
     let endpoint = bucket.endpoint();
     says(&bucket.url(), &[("AWS_PROXY_URL", &proxy.endpoint())], 1, &[REACHED]);
     assert!(bucket.requests().is_empty() && proxy.requests()[0].target.starts_with(&endpoint));
@@ -146,7 +151,8 @@ fn a_wrong_region_and_wrong_credentials_name_their_remedy() {
 /// Lists a bucket with only these variables. In `others`, `URL` stands for the bucket, and `FILE` for a token file.
 fn list_with_only(bucket: &Bucket, scheme: &str, others: &str, name: &str, value: &str) -> Output {
     let scratch = Scratch::new();
-    let (endpoint, file) = (bucket.endpoint(), scratch.join("token"));
+    let endpoint = bucket.endpoint();
+    let file = scratch.join("token");
     std::fs::write(&file, "token").unwrap();
     let all = format!(
         "AWS_ENDPOINT_URL=URL GOOGLE_BASE_URL=URL GOOGLE_ALLOW_HTTP=true AZURE_STORAGE_ENDPOINT=URL AZURE_ALLOW_HTTP=true \
@@ -166,8 +172,8 @@ fn a_malformed_variable_is_named_if_it_is_used_and_harmless_if_not() {
     const TEXT: &str = "sec ret\nsec ret";
     let bucket = Bucket::start();
     let run = |scheme, others, name, value| list_with_only(&bucket, scheme, others, name, value);
-    let (keys, client) =
-        ("AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b", "AZURE_CLIENT_ID=a AZURE_TENANT_ID=a AZURE_CLIENT_SECRET=b");
+    let keys = "AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b";
+    let client = "AZURE_CLIENT_ID=a AZURE_TENANT_ID=a AZURE_CLIENT_SECRET=b";
     let fabric = "AZURE_FABRIC_TOKEN_SERVICE_URL=URL AZURE_FABRIC_WORKLOAD_HOST=a AZURE_FABRIC_SESSION_TOKEN=a \
                   AZURE_FABRIC_CLUSTER_IDENTIFIER=a";
     for (scheme, others, name, value, code) in [
@@ -241,7 +247,8 @@ fn a_malformed_token_from_the_metadata_service_of_google_or_azure_is_an_error() 
 #[tokio::test]
 async fn google_cloud_storage_takes_the_backups_of_a_node() {
     const URL: &str = "gs://bucket/prod";
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let variables =
         [("GOOGLE_BASE_URL", &*bucket.endpoint()), ("GOOGLE_ALLOW_HTTP", "true"), ("GOOGLE_BEARER_TOKEN", "token")]
             .map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -350,7 +357,8 @@ fn doctor_says_that_uploads_in_parts_are_not_exclusive() {
 
 #[test]
 fn commands_and_nodes_refuse_a_directory_bucket_without_a_request() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let url = format!("s3://fast--usw2-az1--x-s3/prod?endpoint={}", bucket.endpoint());
     let data = scratch.join("data").display().to_string();
     for command in [&["backup", "list"][..], &["doctor", "--data", &data], &["server", "--data", &data]] {
@@ -413,7 +421,8 @@ fn litter(dir: &std::path::Path) {
 async fn files_of_other_programs_are_ignored_and_a_prune_that_keeps_failing_shows_in_status() {
     let scratch = Scratch::new();
     // A dot above the root of the repository means nothing.
-    let (dir, copy) = (scratch.join(".backups"), scratch.bucket());
+    let dir = scratch.join(".backups");
+    let copy = scratch.bucket();
     let url = format!("file://{}", dir.display());
     let mut node = TestNode::new(&scratch, 1, &["--repository", &url, "--set", "backup.keep=7d"]);
     node.start();

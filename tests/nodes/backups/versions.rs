@@ -57,7 +57,8 @@ fn fill(scratch: &Scratch, args: &[&str], env: &[(&str, &str)]) {
 
 #[test]
 fn an_earlier_time_never_falls_back_to_the_current_objects() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     fill(&scratch, &["--repository", &bucket.url()], &[]);
     bucket.answer(|request| asks(request, "versioning").then(|| versioning("")));
     all_refuse(&bucket.url(), &["never kept any", "restore from a copy"]);
@@ -79,7 +80,8 @@ fn the_flag_is_refused_where_it_cannot_work() {
     for url in [&scratch.bucket(), "gs://bucket/prod"] {
         all_refuse(url, &["only from s3://", "restore from a copy"]);
     }
-    let (url, restore) = (Bucket::start().url(), ["restore", "--to-latest", "--data", "unused"]);
+    let url = Bucket::start().url();
+    let restore = ["restore", "--to-latest", "--data", "unused"];
     check_refusal(
         &run(&[&restore[..], &PAST, &["--instant"]].concat(), &url),
         "--instant",
@@ -92,7 +94,8 @@ fn the_flag_is_refused_where_it_cannot_work() {
 
 #[tokio::test]
 async fn a_deleted_repository_is_named_without_the_right_to_list_versions() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let restore = || run(&["restore", "--to-latest", "--prefix", ""], &bucket.url());
     bucket.answer(|request| asks(request, "versions").then(denied));
     check_refusal(&restore(), "a wrong URL", 1, &["check the URL and its prefix"]);
@@ -110,13 +113,14 @@ async fn a_deleted_repository_is_named_without_the_right_to_list_versions() {
 
 #[test]
 fn doctor_states_what_protects_a_bucket_and_keeps_its_exit_code() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     fill(&scratch, &["--repository", &bucket.url()], &[]);
     let data = scratch.join("doctor").display().to_string();
     let until =
         |date| Answer::new(200, format!("<Retention><RetainUntilDate>{date}T00:00:00Z</RetainUntilDate></Retention>"));
-    let (enabled, no_lock) =
-        (versioning("<Status>Enabled</Status>"), Answer::refusal(404, "NoSuchObjectLockConfiguration", ""));
+    let enabled = versioning("<Status>Enabled</Status>");
+    let no_lock = Answer::refusal(404, "NoSuchObjectLockConfiguration", "");
     for (versions, lock, says) in [
         (versioning(""), no_lock.clone(), ["keeps no versions", "cannot be brought back"]),
         (versioning("<Status>Suspended</Status>"), no_lock.clone(), ["versioning is suspended", "has no lock"]),
@@ -143,7 +147,8 @@ fn doctor_states_what_protects_a_bucket_and_keeps_its_exit_code() {
 
 #[test]
 fn doctor_accepts_a_slow_store_whose_listings_include_the_name_after_which_they_start() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     bucket.set(mainstay_bucket::Behavior {
         inclusive: true,
         delay: std::time::Duration::from_millis(250),
@@ -157,12 +162,14 @@ fn doctor_accepts_a_slow_store_whose_listings_include_the_name_after_which_they_
 
 #[test]
 fn commands_that_only_read_get_past_a_stray_object_among_the_keys() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let [key, new] = ["backup.key", "new.key"].map(|name| scratch.join(name).display().to_string());
     [&key, &new].iter().for_each(|file| _ = succeed(&["backup", "create-key", file]));
     fill(&scratch, &["--repository", &bucket.url(), "--key-file", &key], &[]);
     bucket.edit(|objects| objects.insert("keys/0000000000000002".to_owned(), objects["repo.json"].clone()));
-    let (copy, data) = (scratch.bucket(), scratch.join("instant").display().to_string());
+    let copy = scratch.bucket();
+    let data = scratch.join("instant").display().to_string();
     for (command, code) in [
         (&["restore", "--to-latest", "--prefix", "key"][..], 3),
         (&["backup", "list"], 0),
@@ -181,7 +188,8 @@ fn commands_that_only_read_get_past_a_stray_object_among_the_keys() {
 
 #[test]
 fn a_refused_key_leads_to_the_runbook() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let [key, other] = ["backup.key", "other.key"].map(|name| scratch.join(name).display().to_string());
     [&key, &other].iter().for_each(|file| _ = succeed(&["backup", "create-key", file]));
     fill(&scratch, &["--repository", &bucket.url(), "--key-file", &other], &[]);
@@ -192,7 +200,8 @@ fn a_refused_key_leads_to_the_runbook() {
 #[test]
 fn every_upload_asks_for_the_key_in_kms() {
     const KEY: &str = "arn:aws:kms:eu-west-1:111122223333:key/1";
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let starts_object = |r: &Request| r.method == "PUT" && !asks(r, "partNumber") || asks(r, "uploads");
     let env = [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", KEY)];
     fill(&scratch, &["--repository", &bucket.url()], &env);

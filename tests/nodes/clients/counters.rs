@@ -136,7 +136,8 @@ async fn a_failed_condition_returns_the_current_value() {
                         Ok(_) => break,
                         Err(e) => {
                             let current = e.current().unwrap_or_else(|| panic!("{e}")).clone();
-                            (seen, value) = (current.version, current.value.unwrap_or_default());
+                            seen = current.version;
+                            value = current.value.unwrap_or_default();
                         }
                     }
                 }

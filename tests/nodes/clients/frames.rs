@@ -176,7 +176,8 @@ impl Raw {
 
     /// Returns the replies and the number of heartbeats until the node closes the connection.
     async fn rest(mut self) -> (Vec<v1::Reply>, usize) {
-        let (mut all, mut heartbeats) = (Vec::new(), 0);
+        let mut all = Vec::new();
+        let mut heartbeats = 0;
         while let Some(v1::Replies { replies }) = self.next().await {
             heartbeats += usize::from(replies.is_empty());
             all.extend(replies);

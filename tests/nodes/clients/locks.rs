@@ -20,7 +20,8 @@ async fn a_lock_has_one_holder_and_fences_the_one_before() {
     assert!(client.try_lock("lock", TTL).await.unwrap().is_none());
     // A waiter that gives up leaves nothing behind.
     assert!(timeout(Duration::from_millis(200), client.lock("lock", TTL)).await.is_err());
-    let (token, fence) = (first.token(), first.condition());
+    let token = first.token();
+    let fence = first.condition();
     client.write(Write::new().put("a", "1").condition(fence.clone())).await.unwrap();
     drop(first);
     let second = timeout(TTL / 2, client.lock("lock", TTL)).await.unwrap().unwrap();
@@ -36,7 +37,8 @@ async fn waiters_take_a_lock_in_turn_through_a_failover() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
     cluster.start();
-    let (lead, client) = (cluster.settled().await.node_id, cluster.client());
+    let lead = cluster.settled().await.node_id;
+    let client = cluster.client();
     let held = client.lock("lock", TTL).await.unwrap();
     let append = async |client: Client| {
         let lock = client.lock("lock", TTL).await.unwrap();

@@ -21,7 +21,8 @@ struct Firewall {
 
 impl Firewall {
     fn guard(self: &Arc<Self>, node: &str) -> Proxy {
-        let (firewall, proxy) = (Arc::clone(self), Proxy::start(node));
+        let firewall = Arc::clone(self);
+        let proxy = Proxy::start(node);
         let port = node.parse::<SocketAddr>().unwrap().port();
         proxy.admit(move |from| {
             let is_own = connection_owner(from.port(), port, &[std::process::id()]).is_some();

@@ -148,7 +148,8 @@ impl Workload {
         let mut this = Self { records: Arc::default(), is_stopped: Arc::default(), clients: JoinSet::new() };
         for number in 0..CLIENTS {
             let client = Client::builder().endpoints(cluster.endpoints()).timeout(2 * PATIENCE).connect().unwrap();
-            let (records, is_stopped) = (Arc::clone(&this.records), Arc::clone(&this.is_stopped));
+            let records = Arc::clone(&this.records);
+            let is_stopped = Arc::clone(&this.is_stopped);
             let rng = SeededRng::new(seed.wrapping_mul(CLIENTS).wrapping_add(number));
             this.clients.spawn(async move {
                 while !is_stopped.load(Relaxed) {
@@ -222,7 +223,8 @@ async fn transactions_are_serializable_while_primaries_die() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_replay_fails_if_commits_do_not_check_their_ranges() {
-    let (seed, scratch) = (mainstay_tasks::sim::seeds::one(1), Scratch::new());
+    let seed = mainstay_tasks::sim::seeds::one(1);
+    let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
     cluster.start();
     let mut workload = Workload::start(&cluster, seed, Scans::WithoutRangeCondition);

@@ -71,7 +71,8 @@ async fn runs_with(client: &Client, scan: Scan, other: Write) -> u32 {
 async fn only_the_part_of_a_range_that_was_taken_can_conflict() {
     let scratch = Scratch::new();
     let (_cluster, client) = started(&scratch, 1, &[]);
-    let (first, last) = (Scan::prefix("job/"), Scan::prefix("job/").reverse());
+    let first = Scan::prefix("job/");
+    let last = Scan::prefix("job/").reverse();
     for (scan, key, runs) in [
         (&first, "job/2", 2),
         (&first, "job/3", 2),

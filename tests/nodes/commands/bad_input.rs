@@ -331,7 +331,8 @@ async fn deletes_free_the_full_disks_of_a_cluster() {
     }
     cluster.start();
     cluster.whole().await;
-    let (client, all) = (cluster.client(), cluster.endpoint_list());
+    let client = cluster.client();
+    let all = cluster.endpoint_list();
     let lease = client.lease(Duration::from_secs(600)).await.unwrap();
     client.write(Write::new().put("kept", "1").put_leased("leased", "1", &lease)).await.unwrap();
     let impatient = Client::builder().endpoints(cluster.endpoints()).timeout(Duration::from_secs(3)).connect().unwrap();
@@ -371,7 +372,8 @@ async fn a_primary_with_a_larger_disk_leaves_its_replica_space_for_deletes() {
     cluster.nodes[1].under = own_disk(&cluster.nodes[1].data, "90m");
     cluster.start();
     cluster.whole().await;
-    let (client, all) = (cluster.client(), cluster.endpoint_list());
+    let client = cluster.client();
+    let all = cluster.endpoint_list();
     let impatient = Client::builder().endpoints(cluster.endpoints()).timeout(Duration::from_secs(3)).connect().unwrap();
     let random = SeededRng::new(1);
     let value: Vec<u8> = (0..1 << 16).flat_map(|_| random.next_u64().to_le_bytes()).collect();

@@ -197,7 +197,8 @@ async fn check_backups(browser: &Browser, scratch: &Scratch) {
     until("the backup in the list", newest, |shown| shown == lsn).await;
     browser.click("#restore");
     let command = browser.until_text("#command-text", "mainstay restore").await;
-    let (command, restored) = (command.replace('\'', ""), scratch.join("restored").display().to_string());
+    let command = command.replace('\'', "");
+    let restored = scratch.join("restored").display().to_string();
     let args = command.split(' ').skip(1).map(|word| if word == "./restored" { &restored } else { word });
     succeed(&args.chain(["--dry-run"]).collect::<Vec<_>>());
 }
@@ -205,7 +206,8 @@ async fn check_backups(browser: &Browser, scratch: &Scratch) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium and chromedriver"]
 async fn the_console_shows_and_operates_the_cluster_in_a_browser() {
-    let (scratch, abroad) = (Scratch::new(), Scratch::new());
+    let scratch = Scratch::new();
+    let abroad = Scratch::new();
     let browser = Browser::start(&scratch.join("browser")).await;
     let args = ["--repository", &scratch.bucket(), "--set", "recovery.rpo=10m", "--set", "recovery.rto=1h"];
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &args);

@@ -75,7 +75,8 @@ async fn a_user_signs_in_and_out_and_gets_the_buttons_of_the_role_in_a_browser()
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium and chromedriver"]
 async fn a_running_backup_shows_and_blocks_its_button_in_a_browser() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let browser = Browser::start(&scratch.join("browser")).await;
     let gate = Arc::new(RwLock::new(()));
     let waiting = Arc::clone(&gate);
@@ -89,7 +90,8 @@ async fn a_running_backup_shows_and_blocks_its_button_in_a_browser() {
     with_credentials(&mut node, "");
     let page = format!("http://{}/", node.http);
     let shown = "[$('backup-running').textContent, $('backup').disabled]";
-    let (running, idle) = (json!(["A backup is running on node 1…", true]), json!(["", false]));
+    let running = json!(["A backup is running on node 1…", true]);
+    let idle = json!(["", false]);
 
     // The node takes its first backup by itself.
     let closed = gate.write().await;

@@ -182,7 +182,8 @@ async fn every_alert_has_a_runbook_and_its_commands_work() {
         let primary = cluster.whole().await.node_id;
         let node = cluster.node(primary);
         let data = node.data.to_str().unwrap().to_owned();
-        let (http, node_address) = (http(node), node.client.clone());
+        let http = http(node);
+        let node_address = node.client.clone();
         let blocks = text.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
         // `tests/procedures.sh` runs the blocks that need a node's machine, or that change the cluster.
         let is_disaster = ["all-nodes-lost.md", "backups-deleted.md"].contains(&file.as_str());

@@ -31,7 +31,8 @@ async fn until_primary_in(file: &std::path::Path, cluster: &Cluster) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_command_learns_of_a_new_primary() {
     let scratch = Scratch::new();
-    let (dns, all) = (scratch.join("dns"), scratch.join("all"));
+    let dns = scratch.join("dns");
+    let all = scratch.join("all");
     let hook = format!(
         "events.hook=echo secret; echo secret >&2; cat >> {}; \
          if [ $MAINSTAY_HOOK_ROLE = primary ]; then echo $MAINSTAY_HOOK_PRIMARY_ADDR > {}; fi",

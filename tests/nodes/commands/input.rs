@@ -273,7 +273,8 @@ fn save_as(path: &Path, form: &str) {
 #[test]
 fn secrets_and_settings_work_in_the_encodings_of_windows_and_in_the_home_directory() {
     for form in ["BOM and CRLF", "UTF-16", "big-endian UTF-16 without a BOM"] {
-        let (home, plain) = (Scratch::new(), Scratch::new());
+        let home = Scratch::new();
+        let plain = Scratch::new();
         let run = |args: &str, stdin: Stdio| {
             let mut command = Command::new(BINARY);
             let out = command.args(args.split(' ')).env("HOME", home.path()).stdin(stdin).output().unwrap();

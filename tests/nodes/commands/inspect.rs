@@ -215,7 +215,9 @@ fn the_blocks_of_a_table_are_whole_in_json() {
     for (n, block) in blocks.iter().enumerate() {
         assert_eq!((&block["number"], &block["offset"]), (&n.into(), &at.into()));
         let count = |field: &str| block[field].as_u64().unwrap();
-        (at, raw, entries) = (at + count("bytes"), raw + count("raw_bytes"), entries + count("entries"));
+        at = at + count("bytes");
+        raw = raw + count("raw_bytes");
+        entries = entries + count("entries");
         assert!(block["codec"] == "lz4" || block["codec"] == "raw", "{block}");
         let separator = block["separator"].as_str().unwrap();
         assert!(separator.starts_with("user:") && separator > up_to.as_str(), "{separator} after {up_to}");
@@ -254,7 +256,8 @@ fn entries_of_one_keyspace_are_listed_alone() {
             listed.as_array().unwrap().iter().find(|t| t["max_lsn"] == lsn && t["max_key"] == max_key).unwrap();
         test_store.data.join("tables").join(format!("{}.table", listed["id"].as_str().unwrap()))
     });
-    let (system_table, table) = (system_table.to_str().unwrap(), table.to_str().unwrap());
+    let system_table = system_table.to_str().unwrap();
+    let table = table.to_str().unwrap();
     says(&["table", table], 0, &["range delete: system:a to system:b below LSN"]);
     let entries = |table: &str, more: &[&str]| -> Vec<(String, String)> {
         let o = inspect(&[&["table", table, "--entries", "-o", "json"], more].concat());

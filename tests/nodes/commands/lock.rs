@@ -101,7 +101,9 @@ fn the_command_gets_the_token_and_the_input_and_decides_the_exit_code() {
     let script = "echo $MAINSTAY_LOCK_KEY; echo $MAINSTAY_LOCK_TOKEN; ulimit -n; read code; exit $code";
     let launcher = ["sh", "-c", "ulimit -S -n 200; exec \"$@\"", "sh"];
     let mut holder = Holder::spawn(&mut command(&launcher, &node.client, HOUR, script));
-    let (key, token, open_files) = (holder.line(), holder.line(), holder.line());
+    let key = holder.line();
+    let token = holder.line();
+    let open_files = holder.line();
     let entry = json(&["get", &key, "--endpoints", &node.client], &[0]);
     assert_eq!((entry["version"].to_string(), open_files.as_str()), (token, "200"));
     let named = format!("process {} on {}", holder.process.id(), sysinfo::System::host_name().unwrap());

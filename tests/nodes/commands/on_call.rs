@@ -105,7 +105,8 @@ async fn du_and_top_name_a_rewritten_key_and_its_writer() {
     let scratch = Scratch::new();
     let cluster = with_users(&scratch, 1);
     let mut load = Load::innocent(&cluster).await;
-    let (admin, value) = (client(&cluster, ADMIN), noise(256 << 10));
+    let admin = client(&cluster, ADMIN);
+    let value = noise(256 << 10);
     admin.put("jobs/7/name", "report").await.unwrap();
     for _ in 0..80 {
         admin.put("jobs/7/state", value.clone()).await.unwrap();
@@ -235,7 +236,8 @@ async fn requests_of_all_protocols_are_counted_also_if_a_replica_forwards_them()
     // This scan waits at the replica for the next write.
     let scan = async || {
         let next = client.put("next", "").await.unwrap().lsn + 1;
-        let (address, path) = (replica.http.clone(), format!("/v1/scan?prefix=next&stale&lsn={next}"));
+        let address = replica.http.clone();
+        let path = format!("/v1/scan?prefix=next&stale&lsn={next}");
         let scanning = tokio::task::spawn_blocking(move || request(&address, "GET", &path, &[], ""));
         tokio::time::sleep(Duration::from_millis(100)).await;
         client.put("next", "").await.unwrap();
@@ -274,7 +276,8 @@ async fn du_says_who_retains_the_log() {
     let primary = cluster.whole().await.node_id;
     let [lost, other] = [primary % 3 + 1, (primary + 1) % 3 + 1];
     cluster.node(lost).kill();
-    let (client, endpoints) = (cluster.client(), cluster.endpoint_list());
+    let client = cluster.client();
+    let endpoints = cluster.endpoint_list();
     let du = async || {
         client.put("large", vec![7; 4 << 20]).await.unwrap();
         succeed(&["du", "--endpoints", &endpoints])
@@ -299,7 +302,8 @@ async fn du_says_who_retains_the_log() {
 async fn keys_reach_only_those_who_may_read_them_and_only_as_text() {
     let scratch = Scratch::new();
     let cluster = with_users(&scratch, 1);
-    let (admin, node) = (client(&cluster, ADMIN), &cluster.nodes[0]);
+    let admin = client(&cluster, ADMIN);
+    let node = &cluster.nodes[0];
     let monitor = add_user(&cluster, "monitor", "monitor", &[]).await;
     let app = add_user(&cluster, "app", "read-only", &[b"app/".to_vec()]).await;
     let reader = add_user(&cluster, "reader", "read-only", &[]).await;

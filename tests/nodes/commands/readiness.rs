@@ -172,7 +172,8 @@ async fn a_standby_is_ready_and_reports_its_lag() {
 
 #[test]
 fn a_new_node_says_that_it_waits_for_its_bucket_and_stops_at_a_signal() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     Hold::new(&bucket).set(Some(""));
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket.url()]);
     let systemd = Systemd::supervise(&scratch, &mut node);
@@ -184,7 +185,8 @@ fn a_new_node_says_that_it_waits_for_its_bucket_and_stops_at_a_signal() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_standby_that_may_only_read_reports_each_step_and_continues_after_a_signal() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let mut primary = TestNode::new(&scratch, 9, &["--repository", &bucket.url(), "--archive-interval-ms", "50"]);
     primary.start();
     primary.archived("old").await;

@@ -75,7 +75,8 @@ async fn check(scratch: &Scratch, records: Vec<Record>) -> TestNode {
     assert!(!String::from_utf8_lossy(&import.stderr).contains("warning"), "{import:?}");
     // An expiry travels as a time to live, so it moves by as long as its record is on the way.
     let delay_us = began.elapsed().as_micros() as u64;
-    let (before, after) = (entries(&from).await, entries(&to).await);
+    let before = entries(&from).await;
+    let after = entries(&to).await;
     assert_eq!(before.len(), after.len());
     for (n, (before, after)) in before.iter().zip(&after).enumerate() {
         assert!((&before.key, &before.value) == (&after.key, &after.value), "entry {n}");
@@ -92,7 +93,8 @@ async fn check(scratch: &Scratch, records: Vec<Record>) -> TestNode {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_records_survive_an_export_and_an_import() {
     let seed = mainstay_tasks::sim::seeds::one(42);
-    let (rng, scratch) = (SeededRng::new(seed), Scratch::new());
+    let rng = SeededRng::new(seed);
+    let scratch = Scratch::new();
     let ttl =
         || rng.next_u64().checked_shr(rng.next_u64() as u32 % 128).map(|ms| Duration::from_millis(ms.max(3_600_000)));
     let edges = [Vec::new(), vec![0; KEY_BYTES_MAX], vec![0xff; KEY_BYTES_MAX]];

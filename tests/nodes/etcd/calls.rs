@@ -27,7 +27,8 @@ async fn a_replica_knows_the_writes_of_its_client_and_says_when_it_has_no_primar
     let mut cluster = cluster(&scratch, 3);
     let replica = cluster.settled().await.node_id % 3 + 1;
     let channel = channel(cluster.node(replica));
-    let (mut kv, mut maintenance) = (KvClient::new(channel.clone()), MaintenanceClient::new(channel));
+    let mut kv = KvClient::new(channel.clone());
+    let mut maintenance = MaintenanceClient::new(channel);
     let put = PutRequest { key: bytes("k"), ..Default::default() };
     for round in 0..20 {
         let written = kv.put(put.clone()).await.unwrap().into_inner().header.unwrap().revision;

@@ -346,8 +346,10 @@ fn the_backups_of_a_prepared_cluster_are_complete() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_from_mainstay_ends_although_the_last_record_is_a_lease() {
-    let (old, new) = (Scratch::new(), Scratch::new());
-    let (source, target) = (cluster(&old, 1), cluster(&new, 1));
+    let old = Scratch::new();
+    let new = Scratch::new();
+    let source = cluster(&old, 1);
+    let target = cluster(&new, 1);
     let api = Api(channel(&source.nodes[0]));
     let mut import = Import::start(&new, &url(&source.nodes[0]), &target, UNPREPARED).await;
     api.put("k", "v", 0).await;

@@ -85,7 +85,8 @@ async fn no_part_of_a_transaction_and_no_lease_reaches_other_keys() {
 
     let mut grpc = tonic::client::Grpc::new(channel);
     grpc.ready().await.unwrap();
-    let (path, codec) = ("/etcdserverpb.KV/New".parse().unwrap(), tonic_prost::ProstCodec::<(), ()>::default());
+    let path = "/etcdserverpb.KV/New".parse().unwrap();
+    let codec = tonic_prost::ProstCodec::<(), ()>::default();
     assert_eq!(grpc.unary(with(&writer, ()), path, codec).await.unwrap_err().code(), tonic::Code::Unimplemented);
     assert!(admin.get("secret").await.unwrap().is_some());
 }

@@ -139,7 +139,8 @@ async fn watches_are_numbered_refused_and_canceled() {
 #[ignore = "needs etcd 3.5"]
 async fn etcd_numbers_refuses_and_cancels_watches_in_the_same_way() {
     let scratch = Scratch::new();
-    let (cluster, real) = (cluster(&scratch, 1), RealEtcd::start(&scratch));
+    let cluster = cluster(&scratch, 1);
+    let real = RealEtcd::start(&scratch);
     let responses = create_and_cancel(channel(&cluster.nodes[0])).await;
     assert_eq!(responses, create_and_cancel(Channel::from_shared(real.url.clone()).unwrap().connect_lazy()).await);
 }

@@ -112,7 +112,8 @@ async fn a_cluster_with_keys_joins_and_imports_them_again() {
 #[tokio::test]
 async fn a_cluster_without_tls_joins_one_with_tls_only_if_the_invitation_allows_it() {
     let dirs = [Scratch::new(), Scratch::new()];
-    let (mut eu, us) = (Cluster::with_tls(&dirs[0], 1), started(&dirs[1]));
+    let mut eu = Cluster::with_tls(&dirs[0], 1);
+    let us = started(&dirs[1]);
     eu.start();
     let at_eu = |command: &str| {
         let command = format!("{command} --tls-cert {}", eu.certificate.as_ref().unwrap().display());

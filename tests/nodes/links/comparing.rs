@@ -36,7 +36,8 @@ async fn version(region: &Region, key: &str) -> u64 {
 fn restored(scratch: &Scratch, from: &Region, args: &[&str]) -> Cluster {
     let mut cluster = Cluster::new(scratch, 1, "quorum", &[]);
     let node = cluster.node(1);
-    (node.data, node.args) = (scratch.join("restored"), Vec::new());
+    node.data = scratch.join("restored");
+    node.args = Vec::new();
     let restore = ["restore", "--repository", &from.scratch.bucket(), "--data", node.data.to_str().unwrap()];
     json(&[&restore, args].concat(), &[0]);
     cluster
@@ -62,7 +63,8 @@ async fn release_log(region: &Region, lsn: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_large_comparison_refuses_only_the_reads_that_could_see_a_part_of_a_write() {
-    let (eu, us) = (Region::start("eu", short_log).await, Region::single("us").await);
+    let eu = Region::start("eu", short_log).await;
+    let us = Region::single("us").await;
     let both = |value| Write::new().put("a", value).put("z", value);
     eu.client.write(both("old")).await.unwrap();
     link(&eu, &us).await;
@@ -98,7 +100,8 @@ async fn a_large_comparison_refuses_only_the_reads_that_could_see_a_part_of_a_wr
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_that_was_down_for_longer_than_the_log_sends_only_differences() {
-    let (eu, us) = (Region::start("eu", short_log).await, Region::single("us").await);
+    let eu = Region::start("eu", short_log).await;
+    let us = Region::single("us").await;
     let mut expected = fill(&eu).await;
     link(&eu, &us).await;
     us.has(&expected).await;
@@ -147,7 +150,8 @@ async fn a_restored_cluster_gets_newer_values_back_and_sends_no_old_ones() {
     cluster.node(1).client.clone_from(&eu.cluster.node(1).client);
     cluster.node(1).args.push("--take-over".to_owned());
     cluster.start();
-    (eu.client, eu.cluster) = (cluster.client(), cluster);
+    eu.client = cluster.client();
+    eu.cluster = cluster;
     assert_eq!(eu.client.get("deleted").await.unwrap().unwrap().value, b"old");
     eu.client.write(Write::new().put("after", "new").increment("count", 8)).await.unwrap();
     reconnect(&[&eu, &us]);
@@ -182,7 +186,8 @@ async fn a_cluster_that_starts_from_a_backup_gets_only_the_differences() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn atomic_writes_arrive_as_a_whole_while_an_operator_compares() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     fill(&eu).await;
     link(&eu, &us).await;
     let write_and_read = async {
@@ -200,7 +205,8 @@ async fn atomic_writes_arrive_as_a_whole_while_an_operator_compares() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_clone_beside_its_original_neither_disturbs_the_link_nor_counts() {
-    let (eu, mut us) = (Region::single("eu").await, with_repository("us").await);
+    let eu = Region::single("eu").await;
+    let mut us = with_repository("us").await;
     link(&eu, &us).await;
     us.client.wait_archived().await.unwrap();
     let clone = Region::start("clone", |scratch| restored(scratch, &us, &["--to-latest"])).await;

@@ -19,7 +19,8 @@ async fn take(region: &Region, key: &str, force: bool) -> Result<v1::TakeConflic
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_later_write_wins_and_the_other_one_is_listed() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     eu.client.increment("known", 1).await.unwrap();
     us.has(&data(&[("known", "1")])).await;
@@ -60,7 +61,8 @@ async fn the_later_write_wins_and_the_other_one_is_listed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_last_of_many_overwrites_is_a_conflict_and_both_clusters_report_it() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     cut(&[&eu, &us]).await;
     for n in 0..10 {
@@ -81,7 +83,8 @@ async fn only_the_last_of_many_overwrites_is_a_conflict_and_both_clusters_report
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn increments_that_were_taken_are_not_added_again_when_more_are_lost() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     cut(&[&eu, &us]).await;
     us.client.increment("n", 5).await.unwrap();
@@ -106,7 +109,8 @@ async fn increments_that_were_taken_are_not_added_again_when_more_are_lost() {
 /// The manual warns that linked clusters can release each other's locks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_without_a_lease_ends_when_the_other_cluster_releases_its_own() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     cut(&[&eu, &us]).await;
     let lock = |by| Write::new().condition(Condition::absent("lock")).put_ttl("lock", by, Duration::from_secs(3600));
@@ -121,7 +125,8 @@ async fn a_lock_without_a_lease_ends_when_the_other_cluster_releases_its_own() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_loser_and_a_winner_that_do_not_fit_into_one_record_are_both_kept() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     cut(&[&eu, &us]).await;
     let key = "k".repeat(65_535);
@@ -138,7 +143,8 @@ async fn a_loser_and_a_winner_that_do_not_fit_into_one_record_are_both_kept() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_atomic_write_stays_whole_although_its_losers_do_not_fit_into_one_record() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     cut(&[&eu, &us]).await;
     for key in ["a", "b", "c"] {
@@ -159,7 +165,9 @@ async fn three_clusters_converge_after_random_writes_and_cuts() {
     let seed = mainstay_tasks::sim::seeds::one(now);
     let rng = SeededRng::new(seed);
     let below = |n: u64| rng.next_u64() % n;
-    let (eu, us, asia) = (Region::single("eu").await, Region::single("us").await, Region::single("asia").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
+    let asia = Region::single("asia").await;
     let all = [&eu, &us, &asia];
     link(&eu, &us).await;
     link(&eu, &asia).await;

@@ -16,7 +16,8 @@ async fn clusters_with_tls_follow_each_other_through_failovers() {
     let mut eu = Region::start("eu", |scratch| Cluster::with_tls(scratch, 3)).await;
     let mut us = Region::start("us", |scratch| Cluster::with_tls(scratch, 3)).await;
     // The links use the addresses of the members.
-    (eu.proxies, us.proxies) = (Vec::new(), Vec::new());
+    eu.proxies = Vec::new();
+    us.proxies = Vec::new();
     let mut expected = data(&[("old", "from before the link")]);
     eu.client.put("old", "from before the link").await.unwrap();
     link(&eu, &us).await;
@@ -60,7 +61,8 @@ async fn every_way_of_writing_is_pulled() {
         cluster.nodes.iter_mut().for_each(etcd::enable);
         cluster
     };
-    let (eu, us) = (Region::start("eu", with_etcd).await, Region::single("us").await);
+    let eu = Region::start("eu", with_etcd).await;
+    let us = Region::single("us").await;
     let old_lease = eu.client.lease(Duration::from_secs(600)).await.unwrap();
     let old = Write::new().put("range/old", "1").put("number", "40").put_leased("old lock", "eu", &old_lease);
     eu.client.write(old).await.unwrap();
@@ -71,13 +73,15 @@ async fn every_way_of_writing_is_pulled() {
     for key in ["etcd/kept", "etcd/deleted"] {
         kv.put(PutRequest { key: etcd::bytes(key), value: etcd::bytes("2"), ..PutRequest::default() }).await.unwrap();
     }
-    let (key, range_end) = (etcd::bytes("etcd/d"), etcd::bytes("etcd/e"));
+    let key = etcd::bytes("etcd/d");
+    let range_end = etcd::bytes("etcd/e");
     kv.delete_range(DeleteRangeRequest { key, range_end, ..DeleteRangeRequest::default() }).await.unwrap();
     let range = Write::new().put("range/before", "3").delete_range("range/", "range0").put("range/after", "4");
     eu.client.write(range.increment("number", 1).increment("number", 1)).await.unwrap();
     let good = eu.client.put("undone", "good").await.unwrap().lsn;
     eu.client.put("undone", "bad").await.unwrap();
-    let (lsn, endpoints) = (good.to_string(), eu.cluster.endpoint_list());
+    let lsn = good.to_string();
+    let endpoints = eu.cluster.endpoint_list();
     succeed(&["undo", "undone", "--to", &lsn, "--yes", "--endpoints", &endpoints]);
     let expiring = Write::new().put_ttl("short", "5", Duration::from_millis(300));
     eu.client.write(expiring.put_ttl("long", "6", Duration::from_secs(3600))).await.unwrap();
@@ -103,7 +107,8 @@ async fn every_way_of_writing_is_pulled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_joins_without_its_data_also_after_it_has_left() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     eu.client.write(Write::new().put("kept", "eu").put("deleted", "eu")).await.unwrap();
     us.client.write(Write::new().put("kept", "us").put("own", "us")).await.unwrap();
     let invitation = eu.invite().await;
@@ -140,7 +145,9 @@ async fn a_cluster_that_the_group_has_removed_brings_no_deleted_key_back() {
         let request = v1::RemoveLinkRequest { name: name.into() };
         region.call(async |mut links| links.remove_link(request.clone()).await).await.unwrap();
     };
-    let (eu, us, asia) = (Region::single("eu").await, Region::single("us").await, Region::single("asia").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
+    let asia = Region::single("asia").await;
     link(&us, &eu).await;
     link(&us, &asia).await;
     // Now neither eu nor a cluster that it reads from has a link to us.
@@ -160,7 +167,8 @@ async fn a_cluster_that_the_group_has_removed_brings_no_deleted_key_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 async fn a_restart_keeps_the_log_that_a_linked_cluster_has_not_read() {
-    let (mut eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let mut eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     // A cluster stores how far the other one has read together with that one's writes.
     us.client.put("from us", "v").await.unwrap();

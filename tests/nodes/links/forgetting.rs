@@ -39,7 +39,8 @@ impl Region {
 /// `eu` then writes more records than it has lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_whose_disk_is_set_back_gets_its_writes_back() {
-    let (mut eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let mut eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     eu.client.write(Write::new().put("changed", "old").put("deleted", "old").increment("count", 1)).await.unwrap();
     settle(&[&eu, &us]).await;
@@ -66,7 +67,8 @@ async fn a_cluster_whose_disk_is_set_back_gets_its_writes_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_cluster_has_confirmed_before_it_was_set_back_no_longer_counts() {
-    let (mut eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let mut eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     link(&eu, &us).await;
     let copy = eu.copy_disk();
     us.client.put("us", "1").await.unwrap();

@@ -15,7 +15,8 @@ use crate::support::{Cluster, succeed};
 
 /// Returns a proxy that passes on the two calls of a join. It refuses the link's call after them, so the join never ends.
 fn only_for_the_join(node: &str) -> Proxy {
-    let (proxy, mut calls) = (Proxy::before(node), 0..2);
+    let proxy = Proxy::before(node);
+    let mut calls = 0..2;
     proxy.admit(move |_| calls.next().is_some());
     proxy
 }
@@ -63,7 +64,8 @@ async fn a_joining_cluster_answers_no_write_from_its_old_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metadata_that_leaves_no_room_for_a_stamp_does_not_stop_a_join() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     // A field with the tag 40 and 4,090 bytes.
     let metadata = Metadata { lease: 0, fields: [&[40, 0xfa, 0x1f][..], &[b'm'; 4090]].concat() };
     eu.client.write(Write::new().rewrite("large", "value", None, &metadata)).await.unwrap();

@@ -6,9 +6,11 @@ use crate::support::until;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_finds_a_primary_that_was_added_later() {
-    let (mut eu, mut us) = (Region::single("eu").await, Region::single("us").await);
+    let mut eu = Region::single("eu").await;
+    let mut us = Region::single("us").await;
     // The links use the addresses of the members.
-    (eu.proxies, us.proxies) = (Vec::new(), Vec::new());
+    eu.proxies = Vec::new();
+    us.proxies = Vec::new();
     link(&eu, &us).await;
     eu.cluster.newcomer(&eu.scratch, 2, "voter").start();
     until("the new address", || us.list(), |list| list.links[0].addresses.len() == 2).await;
@@ -25,7 +27,8 @@ async fn a_link_finds_a_primary_that_was_added_later() {
 /// The value takes longer than a node waits for the answer to a ping.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_value_passes_a_slow_line() {
-    let (eu, us) = (Region::single("eu").await, Region::single("us").await);
+    let eu = Region::single("eu").await;
+    let us = Region::single("us").await;
     let mut invitation = eu.invite().await;
     let line = Proxy::before(&eu.cluster.nodes[0].client);
     line.set(Fault::Slow(200_000));

@@ -66,7 +66,8 @@ impl Site {
         etcd::enable(&mut node);
         node.start();
         let linked = is_linked.then(|| {
-            let (mut other, file) = (TestNode::new(&scratches[1], 1, &[]), scratches[0].join("invitation"));
+            let mut other = TestNode::new(&scratches[1], 1, &[]);
+            let file = scratches[0].join("invitation");
             other.start();
             std::fs::write(&file, succeed(&["link", "invite", "--name", "eu", "--endpoints", &node.client])).unwrap();
             let join = ["link", "join", file.to_str().unwrap(), "--name", "us", "--timeout=60s"];
@@ -186,7 +187,8 @@ impl Story<'_> {
     async fn write(&mut self, deletes: u64) {
         let protocol = self.pick(&[Protocol::Native, Protocol::Http, Protocol::Etcd]);
         let change = self.choose(protocol, deletes);
-        let (lsn, before) = (self.site.send(protocol, &change).await, self.data.clone());
+        let lsn = self.site.send(protocol, &change).await;
+        let before = self.data.clone();
         println!("LSN {lsn}: {protocol:?} {change:?}");
         let mut covered: BTreeSet<_> = match &change {
             Change::Put(keys, ..) | Change::Delete(keys) => keys.iter().cloned().collect(),
@@ -222,7 +224,8 @@ impl Story<'_> {
     }
 
     async fn end_a_lease(&self) {
-        let (client, prefix) = (&self.site.client, &self.prefix);
+        let client = &self.site.client;
+        let prefix = &self.prefix;
         let lease = client.lease(Duration::from_secs(600)).await.unwrap();
         let write = (0..3).fold(Write::new(), |write, n| write.put_leased(format!("{prefix}leased/{n}"), "x", &lease));
         client.write(write).await.unwrap();
@@ -267,7 +270,8 @@ impl Story<'_> {
 
 async fn compare_with_a_map(is_linked: bool) {
     let seed = mainstay_tasks::sim::seeds::one(u64::from(is_linked));
-    let (site, rng) = (&Site::start(is_linked), &SeededRng::new(seed));
+    let site = &Site::start(is_linked);
+    let rng = &SeededRng::new(seed);
     for round in 0..if is_full() {
         200
     } else if cfg!(feature = "slow-tests") {
@@ -326,8 +330,10 @@ async fn a_delete_in_parts_is_reverted_whole_or_not_reported_as_done() {
     // An application writes under the same prefix all the time, before the keys that are being deleted.
     let mut command = tokio::process::Command::new(crate::support::BINARY);
     command.args(["delete", "--prefix", "user/", "--yes", "--endpoints", &site.node.client]);
-    let (mut deleting, mut changes) = (Box::pin(command.output()), client.watch(meant + 1, "user/0", 0).await.unwrap());
-    let (mut first, mut added) = (0, 0);
+    let mut deleting = Box::pin(command.output());
+    let mut changes = client.watch(meant + 1, "user/0", 0).await.unwrap();
+    let mut first = 0;
+    let mut added = 0;
     let deleted = loop {
         tokio::select! {
             deleted = &mut deleting => break deleted.unwrap(),
@@ -364,7 +370,8 @@ async fn a_delete_in_parts_is_reverted_whole_or_not_reported_as_done() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_be_brought_back_is_named() {
     let site = Site::start(false);
-    let (client, node) = (&site.client, &site.node);
+    let client = &site.client;
+    let node = &site.node;
     let lease = client.lease(Duration::from_secs(600)).await.unwrap();
     let short = Duration::from_secs(2);
     let write =

@@ -27,7 +27,8 @@ fn start(node: &mut TestNode) -> Client {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_from_400_writes_ago_has_lost_exactly_those() {
     let scratch = Scratch::new();
-    let (mut node, work) = (TestNode::new(&scratch, 1, &[]), workload(&scratch, Clock::start()));
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    let work = workload(&scratch, Clock::start());
     let write_400 = async |client: &Client| {
         for _ in 0..20 {
             futures::future::join_all((0..20).map(|_| work.write_next(client, 1, 0))).await;
@@ -54,8 +55,10 @@ async fn a_directory_from_400_writes_ago_has_lost_exactly_those() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_pause_of_three_seconds_is_an_outage_of_at_least_that() {
-    let (scratch, clock) = (Scratch::new(), Clock::start());
-    let (mut node, work) = (TestNode::new(&scratch, 1, &[]), workload(&scratch, clock));
+    let scratch = Scratch::new();
+    let clock = Clock::start();
+    let mut node = TestNode::new(&scratch, 1, &[]);
+    let work = workload(&scratch, clock);
     let client = start(&mut node);
     work.preload(&client).await.unwrap();
     let load = RunningLoad::with_clients(&work, std::slice::from_ref(&client), client.clone(), 20);
@@ -80,7 +83,8 @@ fn an_archive_interval_of_ten_seconds_fails_an_rpo_of_five() {
     let drill = "drill run region-loss --archive-interval-ms 10000 --rpo-seconds 5 \
                  --nodes 1 --mode async --records 100 --duration 2s --writes-per-second 20";
     let report = json(&drill.split(' ').collect::<Vec<_>>(), &[4]);
-    let (run, rpo) = (&report["runs"][0], &report["runs"][0]["rpo"]);
+    let run = &report["runs"][0];
+    let rpo = &report["runs"][0]["rpo"];
     assert!(run["reasons"].to_string().contains("writes), objective 5 s"), "{run:#}");
     assert!(rpo["seconds"].as_f64() > Some(5.0) && rpo["is_lower_bound"] == false, "{run:#}");
     assert!(run["worst_lag_s"].as_f64() >= Some(10.0) && run["counts"]["resurrected"] == 0, "{run:#}");
@@ -88,7 +92,8 @@ fn an_archive_interval_of_ten_seconds_fails_an_rpo_of_five() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bench_does_not_pass_a_pause_of_three_seconds() {
-    let (scratch, ledgers) = (Scratch::new(), Scratch::new());
+    let scratch = Scratch::new();
+    let ledgers = Scratch::new();
     let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
     let mut bench = Command::new(BINARY);

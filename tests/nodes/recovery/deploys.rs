@@ -100,7 +100,8 @@ impl World {
                 _ => format!("{life:?} {}", deploy.writes),
             };
             for copy in COPIES {
-                let (key, value) = (format!("{copy}/{}/{key}", deploy.round), &*value);
+                let key = format!("{copy}/{}/{key}", deploy.round);
+                let value = &*value;
                 write = match life {
                     Life::Nothing => write.put(key, value),
                     Life::Day => write.put_ttl(key, value, DAY),

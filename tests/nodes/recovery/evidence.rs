@@ -86,7 +86,8 @@ async fn restarts_and_crashes_leave_a_good_period_met_and_silence_unknown() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damage_misses_both_objectives_and_a_drill_of_a_copy_does_not_count() {
     let scratch = Scratch::new();
-    let (url, offline) = (scratch.bucket(), format!("file://{}", scratch.join("offline").display()));
+    let url = scratch.bucket();
+    let offline = format!("file://{}", scratch.join("offline").display());
     let mut node = node(&scratch, 1, &url, "10m");
     node.start();
     put(&node, "key");
@@ -115,7 +116,8 @@ async fn damage_misses_both_objectives_and_a_drill_of_a_copy_does_not_count() {
 async fn the_loss_is_counted_again_when_the_old_cluster_goes_on() {
     let scratch = Scratch::new();
     let url = scratch.bucket();
-    let (mut old, mut new) = (node(&scratch, 1, &url, "10m"), node(&scratch, 2, &url, "10m"));
+    let mut old = node(&scratch, 1, &url, "10m");
+    let mut new = node(&scratch, 2, &url, "10m");
     new.args.push("--standby".to_owned());
     new.env.push((timers::VARIABLE.to_owned(), "1".to_owned()));
     old.start();
@@ -152,7 +154,8 @@ async fn the_loss_is_counted_again_when_the_old_cluster_goes_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_proves_nothing_about_a_repository_that_it_has_left() {
     let scratch = Scratch::new();
-    let (old, new) = (scratch.bucket(), format!("file://{}", scratch.join("new").display()));
+    let old = scratch.bucket();
+    let new = format!("file://{}", scratch.join("new").display());
     let mut first = node(&scratch, 1, &old, "10m");
     first.start();
     put(&first, "old");

@@ -35,7 +35,8 @@ impl Gate {
     fn pass(&self, request: &Request) -> Option<Answer> {
         let (_, login) = request.headers.get("authorization")?.split_once("Credential=")?;
         let node: u64 = login.split('/').next()?.parse().ok()?;
-        let (mut nodes, is_table) = (self.nodes.lock(), request.object().starts_with("sst/"));
+        let mut nodes = self.nodes.lock();
+        let is_table = request.object().starts_with("sst/");
         loop {
             match nodes.get(&node)? {
                 Access::Down => return Some(Answer::refusal(503, "ServiceUnavailable", "down")),
@@ -66,7 +67,9 @@ impl Restored {
     }
 
     async fn with(nodes: u64, is_encrypted: bool, restore_flags: &[&str]) -> Self {
-        let (scratch, bucket, gate) = (Scratch::new(), Bucket::start(), Arc::<Gate>::default());
+        let scratch = Scratch::new();
+        let bucket = Bucket::start();
+        let gate = Arc::<Gate>::default();
         let mut flags = vec!["--repository".to_owned(), bucket.url()];
         if is_encrypted {
             let key = scratch.join("key").display().to_string();
@@ -76,7 +79,9 @@ impl Restored {
         let own = Arc::clone(&gate);
         bucket.answer(move |request| own.pass(request));
         let words: Vec<_> = flags.iter().map(String::as_str).collect();
-        let (mut old, mut records, file) = (TestNode::new(&scratch, 9, &words), sample(2000), scratch.join("records"));
+        let mut old = TestNode::new(&scratch, 9, &words);
+        let mut records = sample(2000);
+        let file = scratch.join("records");
         write_jsonl(&file, &records);
         old.start();
         succeed(&["import", file.to_str().unwrap(), "--endpoints", &old.client]);
@@ -248,7 +253,8 @@ async fn two_nodes_and_a_witness_commit_without_a_transfer_although_the_restored
 async fn a_node_that_cannot_use_the_repository_says_why_and_takes_a_full_transfer() {
     let mut r = Restored::new(1, true).await;
     r.cluster.start();
-    let (other_key, own_directory) = (r.scratch.join("other-key").display().to_string(), r.scratch.bucket());
+    let other_key = r.scratch.join("other-key").display().to_string();
+    let own_directory = r.scratch.bucket();
     succeed(&["backup", "create-key", &other_key]);
     let [_, url, _, key] = r.flags.clone().try_into().unwrap();
     let cases: [(&[&str], Access, &str); 4] = [
@@ -274,7 +280,8 @@ async fn a_primary_that_cannot_fetch_hands_over_to_the_complete_node_and_takes_a
     let mut r = Restored::of(3).await;
     r.cluster.start();
     let lead = r.cluster.settled().await.node_id;
-    let (fetching, complete) = (lead % 3 + 1, (lead + 1) % 3 + 1);
+    let fetching = lead % 3 + 1;
+    let complete = (lead + 1) % 3 + 1;
     r.fetch(complete).await;
     r.allow(lead, Access::Down);
     until("the transfer", async || r.is_fetching(lead), |is_fetching| !is_fetching).await;

@@ -94,7 +94,8 @@ async fn an_empty_node_does_not_create_a_cluster_if_its_repository_belongs_to_on
     std::fs::remove_dir_all(&node.data).unwrap();
     let says = [&bucket[..], "--join", "mainstay restore", "another repository"];
     refused(&node, "an emptied node", &says);
-    let (document, away) = (scratch.join("bucket/repo.json"), scratch.join("repo.json"));
+    let document = scratch.join("bucket/repo.json");
+    let away = scratch.join("repo.json");
     std::fs::rename(&document, &away).unwrap();
     refused(&node, "an emptied node beside backups without repo.json", &says);
     std::fs::rename(&away, &document).unwrap();

@@ -39,8 +39,10 @@ async fn writes_between_a_restore_and_its_fence_are_reported_with_the_command_th
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollback_and_a_promotion_name_the_newest_settings() {
-    let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
-    let (bucket, copy) = (scratch.bucket(), elsewhere.bucket());
+    let scratch = Scratch::new();
+    let elsewhere = Scratch::new();
+    let bucket = scratch.bucket();
+    let copy = elsewhere.bucket();
     let mut old = TestNode::new(&scratch, 1, &["--repository", &bucket, "--set", "backup.keep=7d"]);
     old.start();
     old.archived("first").await;
@@ -76,7 +78,8 @@ async fn a_rollback_and_a_promotion_name_the_newest_settings() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_reads_no_old_epoch_before_it_archives() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket.url(), "--archive-interval-ms", "50"]);
     for _ in 0..6 {
         // Only the audit, which runs beside the archiver, may need them.

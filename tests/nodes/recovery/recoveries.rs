@@ -79,8 +79,10 @@ async fn a_restore_counts_what_the_archive_shows_and_its_record_outlives_the_clu
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_loss_of_a_standby_is_unknown_until_the_old_node_returns() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    let (url, other_port) = (bucket.url(), bucket.another_port());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
+    let url = bucket.url();
+    let other_port = bucket.another_port();
     let mut old = TestNode::new(&scratch, 1, &[&["--repository", &url][..], &OBJECTIVES].concat());
     old.start();
     old.archived("kept").await;
@@ -167,8 +169,10 @@ async fn the_repository_alone_knows_the_lag_the_failover_and_the_drill() {
 
 #[test]
 fn a_drill_in_a_store_touches_only_its_prefix_and_says_what_it_leaves() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
-    let (url, work) = (bucket.url(), scratch.join("work").display().to_string());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
+    let url = bucket.url();
+    let work = scratch.join("work").display().to_string();
     let small =
         ["--nodes", "1", "--mode", "async", "--records", "100", "--duration", "2s", "--writes-per-second", "20"];
     let drill = [&["drill", "run", "fat-finger", "--scratch-repository", &url, "--dir", &work][..], &small].concat();

@@ -81,7 +81,8 @@ async fn a_witness_with_its_old_votes_joins_a_restored_cluster_only_if_told_to()
     succeed(&["backup", "create", "--endpoints", &cluster.endpoint_list()]);
     kill_together(&mut cluster.nodes);
     let seed = cluster.node(1);
-    (seed.data, seed.args) = (scratch.join("restored"), Vec::new());
+    seed.data = scratch.join("restored");
+    seed.args = Vec::new();
     let restored =
         json(&["restore", "--repository", &bucket, "--data", seed.data.to_str().unwrap(), "--to-latest"], &[0]);
     let timeline = restored["timeline"].as_str().unwrap();
@@ -222,7 +223,8 @@ async fn a_restore_warns_if_it_uses_an_older_timeline_or_does_without_an_object(
     let right = json(&["backup", "create", "--endpoints", &node.client], &[0])["commit_time"].clone();
     put(&node.client, "key", "wrong");
     node.stop();
-    let (bucket, data) = (scratch.bucket(), scratch.join("scratch").display().to_string());
+    let bucket = scratch.bucket();
+    let data = scratch.join("scratch").display().to_string();
     let mut second = TestNode::new(&scratch, 2, &["--repository", &bucket, "--take-over"]);
     succeed(&["restore", "--repository", &bucket, "--data", second.data.to_str().unwrap(), "--to-lsn", &early]);
     second.start();
@@ -294,7 +296,9 @@ async fn a_restore_stops_at_a_signal_and_releases_its_pin() {
     succeed(&["backup", "create", "--endpoints", &node.client]);
     node.stop();
     let pins = || std::fs::read_dir(scratch.join("bucket/pin")).unwrap().count();
-    let (before, bucket, data) = (pins(), scratch.bucket(), scratch.join("restored"));
+    let before = pins();
+    let bucket = scratch.bucket();
+    let data = scratch.join("restored");
     let restore = ["restore", "--repository", &bucket, "--data", data.to_str().unwrap(), "--to-latest"];
     for signal in ["-TERM", "-INT"] {
         let slow =
@@ -311,7 +315,8 @@ async fn a_restore_stops_at_a_signal_and_releases_its_pin() {
 
 #[tokio::test]
 async fn a_dry_run_predicts_the_whole_restore_and_leaves_nothing_behind() {
-    let (scratch, target) = (Scratch::new(), Scratch::new());
+    let scratch = Scratch::new();
+    let target = Scratch::new();
     let bucket = scratch.bucket();
     let mut node = TestNode::new(&scratch, 1, &["--repository", &bucket]);
     node.start();

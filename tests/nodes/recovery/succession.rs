@@ -28,7 +28,8 @@ async fn until_copied(node: &TestNode) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_printed_command_continues_all_that_the_old_cluster_had() {
     let scratch = Scratch::new();
-    let (bucket, copy) = (scratch.bucket(), format!("file://{}", scratch.join("copy").display()));
+    let bucket = scratch.bucket();
+    let copy = format!("file://{}", scratch.join("copy").display());
     let mut old =
         TestNode::new(&scratch, 1, &["--repository", &bucket, "--copy-to", &copy, "--archive-interval-ms", "50"]);
     let settings = ["copy.keep=9d", "backup.schedule=0 3 * * *", "recovery.rpo=2s", "replication.mode=async"];
@@ -155,7 +156,8 @@ async fn a_node_from_before_a_takeover_is_undecided_while_the_newest_timeline_is
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hook_that_waits_for_the_bucket_is_reported_with_a_way_out() {
-    let (scratch, bucket) = (Scratch::new(), Bucket::start());
+    let scratch = Scratch::new();
+    let bucket = Bucket::start();
     let mut node = with_bucket(&scratch, &bucket);
     node.start();
     node.archived("k").await;
@@ -174,7 +176,8 @@ async fn a_hook_that_waits_for_the_bucket_is_reported_with_a_way_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moved_node_warns_of_each_repository_that_it_inherits() {
     let scratch = Scratch::new();
-    let (bucket, copy) = (scratch.bucket(), format!("file://{}", scratch.join("copy").display()));
+    let bucket = scratch.bucket();
+    let copy = format!("file://{}", scratch.join("copy").display());
     let mut node = started(&scratch, 1, &["--repository", &bucket, "--copy-to", &copy, "--moved"]).await;
     node.stop();
     assert!(!node.log().contains("inherits"));

@@ -34,7 +34,8 @@ fn copy_in(sample: &Scratch) -> (String, String) {
 async fn data_directories_of_bd2be677_open_with_their_settings_and_continue_both_repositories() {
     let sample = Scratch::new();
     let expected = unpack(&sample, RELEASE);
-    let (bucket, (copy, key)) = (sample.bucket(), copy_in(&sample));
+    let bucket = sample.bucket();
+    let (copy, key) = copy_in(&sample);
     let args = ["--moved", "--repository", &bucket, "--copy-to", &copy, "--set", &format!("copy.key_file={key}")];
     let mut cluster = Cluster::new(&sample, 3, "quorum", &[&args[..], &[OPEN]].concat());
     cluster.start();
@@ -105,8 +106,8 @@ async fn a_password_of_bd2be677_keeps_its_rights() {
     let sample = Scratch::new();
     unpack(&sample, RELEASE);
     std::fs::write(sample.join("admin.token"), "0123456789abcdef".repeat(2)).unwrap();
-    let (bucket, token) =
-        (sample.bucket(), format!("access.admin_token_file={}", sample.join("admin.token").display()));
+    let bucket = sample.bucket();
+    let token = format!("access.admin_token_file={}", sample.join("admin.token").display());
     let users = ["--set", "access.users=true", "--set", &token];
     let args = [&["--moved", "--repository", &bucket, "--copy-to", "none"][..], &users].concat();
     let mut cluster = Cluster::new(&sample, 3, "quorum", &args);

@@ -139,7 +139,8 @@ async fn check_merge(eu: &str, us: &str, mut expected: BTreeMap<String, String>)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn linked_clusters_of_582d390_open_with_everything_and_continue_their_link() {
     let _lock = lock_ports().await;
-    let (sample, scratch) = (Scratch::new(), Scratch::new());
+    let sample = Scratch::new();
+    let scratch = Scratch::new();
     let expected = unpack(&sample, RELEASE);
     let mut us = start_us(&sample, &scratch);
     let expected_us = read_jsonl(&std::fs::read_to_string(sample.join("expected-us.jsonl")).unwrap());
@@ -172,7 +173,8 @@ async fn linked_clusters_of_582d390_open_with_everything_and_continue_their_link
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repository_of_582d390_is_restored_with_its_link_and_its_lease() {
     let _lock = lock_ports().await;
-    let (sample, scratch) = (Scratch::new(), Scratch::new());
+    let sample = Scratch::new();
+    let scratch = Scratch::new();
     let expected = unpack(&sample, RELEASE);
     let mut eu = TestNode::new(&sample, 1, &[OPEN, "--take-over"]);
     eu.data = sample.join("restored");
@@ -190,7 +192,8 @@ async fn a_repository_of_582d390_is_restored_with_its_link_and_its_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_of_582d390_keeps_its_rights() {
     let _lock = lock_ports().await;
-    let (sample, scratch) = (Scratch::new(), Scratch::new());
+    let sample = Scratch::new();
+    let scratch = Scratch::new();
     unpack(&sample, RELEASE);
     let mut us = Cluster::with_tls(&scratch, 1);
     us.node(1).data = sample.join("us");

@@ -41,7 +41,8 @@ async fn check_both(nodes: [&TestNode; 2], expected: &[(&str, &str)]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clusters_that_were_upgraded_from_582d390_survive_a_disk_from_before_the_upgrade() {
     let _lock = lock_ports().await;
-    let (sample, scratch) = (Scratch::new(), Scratch::new());
+    let sample = Scratch::new();
+    let scratch = Scratch::new();
     extract(&sample, "582d390-rolled-back");
     let mut us = start_us(&sample, &scratch);
     assert_eq!(export(&us.client)["count"], "3");
@@ -65,7 +66,8 @@ async fn clusters_that_were_upgraded_from_582d390_survive_a_disk_from_before_the
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_of_a_promoted_standby_that_knows_no_stamps_reach_the_linked_cluster() {
     let _lock = lock_ports().await;
-    let (sample, scratch) = (Scratch::new(), Scratch::new());
+    let sample = Scratch::new();
+    let scratch = Scratch::new();
     extract(&sample, "3da5262-unstamped");
     let us = start_us(&sample, &scratch);
     assert_eq!(export(&us.client)["changed"], "old");

@@ -109,7 +109,8 @@ async fn a_rolling_upgrade_keeps_leases_and_links_and_can_be_undone() {
     let mut linked = Cluster::new(&dirs[1], 1, "quorum", &[]);
     linked.node(1).binary.clone_from(&released);
     linked.start();
-    let (eu, us) = (cluster.endpoint_list(), linked.endpoint_list());
+    let eu = cluster.endpoint_list();
+    let us = linked.endpoint_list();
     cluster.settled().await;
     let invitation = cluster.client().invite_link("eu", &[]).await.unwrap();
     linked.client().join_link(invitation, "us", &[], false).await.unwrap();
@@ -144,8 +145,10 @@ async fn a_rolling_upgrade_keeps_leases_and_links_and_can_be_undone() {
 #[ignore = "needs the binary of the previous release"]
 async fn a_rolling_upgrade_keeps_the_stored_settings_and_the_copy_and_can_be_undone() {
     let released = previous_release();
-    let (scratch, elsewhere) = (Scratch::new(), Scratch::new());
-    let (bucket, copy) = (scratch.bucket(), elsewhere.bucket());
+    let scratch = Scratch::new();
+    let elsewhere = Scratch::new();
+    let bucket = scratch.bucket();
+    let copy = elsewhere.bucket();
     let settings = ["--repository", &bucket, "--copy-to", &copy, "--set", "recovery.rpo=77s"];
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[&settings[..], &[OPEN]].concat());
     cluster.nodes.iter_mut().for_each(|node| node.binary.clone_from(&released));

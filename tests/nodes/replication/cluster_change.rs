@@ -173,8 +173,10 @@ async fn a_copy_of_a_data_directory_is_refused() {
 #[test]
 fn a_node_starts_although_another_cluster_has_taken_its_former_address() {
     for id in [1, 2] {
-        let (scratch, other) = (Scratch::new(), Scratch::new());
-        let (mut moved, mut stranger) = (TestNode::new(&scratch, 1, &[]), TestNode::new(&other, id, &[]));
+        let scratch = Scratch::new();
+        let other = Scratch::new();
+        let mut moved = TestNode::new(&scratch, 1, &[]);
+        let mut stranger = TestNode::new(&other, id, &[]);
         moved.start();
         succeed(&["put", "k", "ours", "--endpoints", &moved.client]);
         moved.stop();

@@ -132,7 +132,8 @@ async fn stop_with_a_write_that_no_replica_has(steps_down: bool) {
         if cluster.node(lead).run(&["put", "k", "1", "--timeout", "2s"]).status.success() {
             if steps_down {
                 kill_together(&mut cluster.nodes[3..]);
-                let (client, address) = (cluster.client(), &cluster.node(lead).client);
+                let client = cluster.client();
+                let address = &cluster.node(lead).client;
                 let role = async || client.status(address).await.unwrap().role;
                 until("the primary to step down", role, |role| role != "primary").await;
             }
@@ -199,9 +200,11 @@ async fn a_client_learns_which_writes_a_failover_may_have_lost() {
 async fn an_import_leaves_no_hole_when_the_primary_dies() {
     let scratch = Scratch::new();
     let mut distant = Distant::start(&scratch, "async", &ASYNC).await;
-    let (file, records) = (scratch.join("file"), sample(4000));
+    let file = scratch.join("file");
+    let records = sample(4000);
     write_jsonl(&file, &records);
-    let (all, lead) = (distant.cluster.endpoint_list(), distant.cluster.settled().await);
+    let all = distant.cluster.endpoint_list();
+    let lead = distant.cluster.settled().await;
     let addr = distant.cluster.node(lead.node_id).client.clone();
     distant.set(Fault::Slow(RATE));
     let mut import = Command::new(BINARY);

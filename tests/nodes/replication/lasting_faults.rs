@@ -53,7 +53,8 @@ async fn a_moved_node_counts_only_when_the_others_reach_its_address() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 3, "quorum", &[]);
     cluster.start();
-    let (at, id) = (cluster.endpoint_list(), cluster.settled().await.node_id % 3 + 1);
+    let at = cluster.endpoint_list();
+    let id = cluster.settled().await.node_id % 3 + 1;
     until_well(&at).await;
     let node = cluster.node(id);
     node.stop();

@@ -55,7 +55,8 @@ fn settle(data: &Path) {
         std::thread::sleep(Duration::from_millis(20));
         let now = tables(data);
         if now != before {
-            (since, before) = (Instant::now(), now);
+            since = Instant::now();
+            before = now;
         }
     }
 }

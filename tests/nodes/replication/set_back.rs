@@ -45,7 +45,8 @@ fn restored(scratch: &Scratch, repository: &str, more: &[&str]) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_is_behind_the_copy_or_empty_does_not_lead() {
     let scratch = Scratch::new();
-    let (bucket, copy) = (scratch.bucket(), format!("file://{}", scratch.join("copy").display()));
+    let bucket = scratch.bucket();
+    let copy = format!("file://{}", scratch.join("copy").display());
     let flags = ["--repository", &bucket, "--copy-to", &copy, "--archive-interval-ms", "50"];
     let mut node = TestNode::new(&scratch, 1, &flags);
     let copied = async |node: &TestNode, key| {
@@ -56,7 +57,8 @@ async fn a_node_that_is_behind_the_copy_or_empty_does_not_lead() {
     node.start();
     copied(&node, "old").await;
     // The first repository is on the same machine.
-    let (image, first) = (disk_image(&mut node), scratch.join("bucket"));
+    let image = disk_image(&mut node);
+    let first = scratch.join("bucket");
     assert!(Command::new("cp").arg("-a").args([&first, &scratch.join("image")]).status().unwrap().success());
     node.start();
     copied(&node, "copied").await;
@@ -175,7 +177,8 @@ async fn a_watch_that_starts_beyond_the_log_gets_a_warning() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &[]);
     cluster.start();
-    let (client, node) = (cluster.client(), &cluster.nodes[0]);
+    let client = cluster.client();
+    let node = &cluster.nodes[0];
     let last = client.put("k", "v").await.unwrap().lsn;
     client.watch(last + 1, "", 0).await.unwrap();
     let out = node.run(&["watch", "--from", "1000000", "--to", "1"]);

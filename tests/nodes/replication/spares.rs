@@ -28,7 +28,8 @@ async fn add_voter(endpoints: &str, node: u64) {
 }
 
 async fn replace(endpoints: &str, old: u64, new: u64) {
-    let (from, to) = (old.to_string(), new.to_string());
+    let from = old.to_string();
+    let to = new.to_string();
     let run = || mainstay(&["cluster", "replace", &from, "--with", &to, "-o", "json", "--endpoints", endpoints]);
     // An attempt that was interrupted may have taken effect.
     let has_left = format!("there is no node {old}");

@@ -26,7 +26,8 @@ async fn a_new_replica_keeps_its_tables_when_it_is_killed_during_the_transfer() 
     cluster.start();
     // 12 MB of hexadecimal digits, which the tables cannot compress.
     let value = |n: u32| (0..625).map(|i| blake3::hash(format!("{n} {i}").as_bytes()).to_hex().to_string()).collect();
-    let (file, records) = (scratch.join("records.jsonl"), (0..300).map(|n| (format!("{n:03}"), value(n))).collect());
+    let file = scratch.join("records.jsonl");
+    let records = (0..300).map(|n| (format!("{n:03}"), value(n))).collect();
     write_jsonl(&file, &records);
     succeed(&["import", file.to_str().unwrap(), "--endpoints", &cluster.endpoint_list()]);
     // A table that the primary merges between the two attempts is of no use to the second.

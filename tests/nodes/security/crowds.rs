@@ -54,7 +54,8 @@ async fn a_message_with_millions_of_empty_parts_is_refused() {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", node.client)).unwrap();
     let grpc = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
     let send = async |method: &str, part: &[u8], parts: usize| {
-        let (mut grpc, path) = (grpc.clone(), format!("/mainstay.v1.Kv/{method}").parse().unwrap());
+        let mut grpc = grpc.clone();
+        let path = format!("/mainstay.v1.Kv/{method}").parse().unwrap();
         grpc.ready().await.unwrap();
         let codec = tonic_prost::ProstCodec::<Encoded, v1::Replies>::default();
         let response = grpc.server_streaming(tonic::Request::new(Encoded(part.repeat(parts))), path, codec).await;

@@ -71,7 +71,8 @@ async fn every_node_checks_tokens_and_passwords_without_tls() {
 async fn the_administrator_s_token_confirms_users_after_a_restore() {
     let scratch = Scratch::new();
     let mut cluster = with_users(&scratch, 1);
-    let (endpoints, file) = (cluster.endpoint_list(), scratch.join("admin.token").display().to_string());
+    let endpoints = cluster.endpoint_list();
+    let file = scratch.join("admin.token").display().to_string();
     let login = ["--endpoints", &endpoints, "--token-file", &file];
     check_refusal(&mainstay(&[&["status"], &login[..]].concat()), "a plain token", 2, &["--token-without-tls"]);
     let run = |args: &[&str]| succeed(&[args, &login[..], &["--token-without-tls"]].concat());
@@ -118,7 +119,8 @@ async fn callers_without_a_user_get_the_role_of_the_settings() {
     let scratch = Scratch::new();
     let mut cluster = Cluster::with_tls(&scratch, 1);
     succeed(&["cert", "create-client", "nobody", "--dir", scratch.join("certs").to_str().unwrap()]);
-    let (plain, endpoints) = (cluster.node(1).args.clone(), cluster.endpoints());
+    let plain = cluster.node(1).args.clone();
+    let endpoints = cluster.endpoints();
     let connect = |tls| Client::builder().endpoints(endpoints.clone()).tls(tls);
     let only_ca = || connect(Tls::from_ca_file(scratch.join("certs/ca.crt")).unwrap());
     for (settings, of_certificate, of_anonymous) in [
@@ -162,8 +164,10 @@ fn settings_that_would_protect_nothing_or_lock_everybody_out_are_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_to_a_cluster_without_users_needs_the_consent_of_the_protected_one() {
-    let (scratch, other) = (Scratch::new(), Scratch::new());
-    let (guarded, mut open) = (with_users(&scratch, 1), Cluster::new(&other, 1, "quorum", &[]));
+    let scratch = Scratch::new();
+    let other = Scratch::new();
+    let guarded = with_users(&scratch, 1);
+    let mut open = Cluster::new(&other, 1, "quorum", &[]);
     open.start();
     let token = scratch.join("admin.token").display().to_string();
     let login = ["--token-file", &token, "--token-without-tls"];
@@ -241,7 +245,8 @@ async fn status_names_a_node_that_checks_no_users() {
     cluster.node(2).kill();
     cluster.node(2).args.iter_mut().for_each(|arg| *arg = arg.replace("access.users=true", "access.users=false"));
     cluster.node(2).start();
-    let (endpoints, file) = (cluster.endpoint_list(), scratch.join("admin.token").display().to_string());
+    let endpoints = cluster.endpoint_list();
+    let file = scratch.join("admin.token").display().to_string();
     let status =
         async || mainstay(&["status", "--endpoints", &endpoints, "--token-file", &file, "--token-without-tls"]);
     let names_it = |out: &[u8]| String::from_utf8_lossy(out).contains("node 2: it does not check users");

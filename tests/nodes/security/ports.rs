@@ -89,7 +89,8 @@ async fn a_connection_with_too_many_streams_gets_an_error_and_others_notice_noth
     let mut cluster = Cluster::new(&scratch, 1, "quorum", &["--set", "storage.memory_limit=40MiB"]);
     enable(cluster.node(1));
     cluster.start();
-    let (node, crowded) = (&cluster.nodes[0], channel(&cluster.nodes[0]));
+    let node = &cluster.nodes[0];
+    let crowded = channel(&cluster.nodes[0]);
     let open = |_| async { WatchClient::new(crowded.clone()).watch(stream::empty::<WatchRequest>()).await };
     let all = tokio::time::timeout(PATIENCE, stream::iter(0..1300).map(open).buffered(50).collect::<Vec<_>>());
     let (open, refused): (Vec<_>, Vec<_>) = all.await.expect("no call hangs").into_iter().partition(Result::is_ok);
@@ -134,7 +135,9 @@ fn a_client_that_sends_too_much_can_read_the_refusal() {
     let mut node = TestNode::new(&scratch, 1, &[]);
     node.start();
     // Unlike reqwest, this client sends the whole body before it reads.
-    let (mut socket, body, mut response) = (TcpStream::connect(&node.http).unwrap(), vec![7; 40 << 20], String::new());
+    let mut socket = TcpStream::connect(&node.http).unwrap();
+    let body = vec![7; 40 << 20];
+    let mut response = String::new();
     let headers = format!("host: localhost\r\nconnection: close\r\ncontent-length: {}", body.len());
     write!(socket, "PUT /v1/kv/k HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
     socket.write_all(&body).unwrap();

@@ -170,7 +170,9 @@ async fn an_import_slows_down_to_the_quota() {
     let place = Place::new(1).await;
     place.quota("--in-flight 1").await;
     let file = |name: &str| place.scratch.join(name).display().to_string();
-    let (records, token, ca) = (file("records.jsonl"), file("token"), file("certs/ca.crt"));
+    let records = file("records.jsonl");
+    let token = file("token");
+    let ca = file("certs/ca.crt");
     // The first expiry needs the time of the cluster, and that request competes with the batches.
     let line =
         |n: u64| format!("{{\"key\":\"{n}\",\"value\":\"v\",\"expiry_us\":{}}}\n", if n < 80 { 0 } else { 1u64 << 52 });

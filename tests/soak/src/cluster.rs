@@ -161,7 +161,8 @@ impl Cluster {
 
     async fn create_secrets(&self) -> anyhow::Result<()> {
         fs::create_dir_all(&self.dir)?;
-        let (shell, dir) = (Shell { binary: self.binaries.binary.clone(), env: Vec::new() }, self.dir.display());
+        let shell = Shell { binary: self.binaries.binary.clone(), env: Vec::new() };
+        let dir = self.dir.display();
         if self.setup.has("tls") {
             for words in ["cert create-ca", "cert create-node node", "cert create-client admin --admin"] {
                 shell.must(&format!("{words} --dir {dir}")).await?;
@@ -258,11 +259,14 @@ impl Cluster {
     pub(crate) fn add_node(&mut self, part: &str) -> anyhow::Result<&mut SoakNode> {
         let (id, pid) = self.pids.get(self.nodes.len()).cloned().context("too many nodes")?;
         let mut node = SoakNode::new(id, self.ip(id), self.dir.join(format!("node{id}")), &self.binaries.binary)?;
-        (node.part, node.pid, node.env) = (part.to_owned(), pid, self.env());
+        node.part = part.to_owned();
+        node.pid = pid;
+        node.env = self.env();
         let [mut client, mut peer, http, etcd] =
             [CLIENT_PORT, PEER_PORT, HTTP_PORT, ETCD_PORT].map(|p| node.address(p));
         if self.setup.has("lines") {
-            let (pids, behind) = (self.pids.clone(), format!("{}:{PEER_PORT}", self.ip(id + 100)));
+            let pids = self.pids.clone();
+            let behind = format!("{}:{PEER_PORT}", self.ip(id + 100));
             // Nodes try a dead one many times a second, so do not look who it is.
             let pid = Arc::clone(&node.pid);
             let source = move |port| {
@@ -352,7 +356,8 @@ impl Cluster {
     pub(crate) async fn replace_harmed_buckets(&mut self) -> anyhow::Result<()> {
         for store in self.repository.iter_mut().chain(&mut self.copy).filter(|store| store.harmed_at.is_some()) {
             let old = store.url();
-            (store.bucket, store.is_second) = (Bucket::start(), true);
+            store.bucket = Bucket::start();
+            store.is_second = true;
             let rename = |flag: &mut String| *flag = flag.replace(&old, &store.url());
             self.printed_flags.iter_mut().flatten().for_each(rename);
             for node in self.nodes.iter_mut().filter(|node| node.backup_flags.concat().contains(&old)) {

@@ -41,9 +41,13 @@ pub(crate) fn log(data: &Path) -> Option<DetectionDeadline> {
 fn durable_byte(segment: &[u8]) -> Option<usize> {
     let number =
         |at: usize, len: usize| Some(segment.get(at..at + len)?.iter().rfold(0, |n, b| n << 8 | u64::from(*b)));
-    let (salt, mut at, mut durable, mut records) = (number(12, 4)?, FIRST_FRAME, 0, Vec::new());
+    let salt = number(12, 4)?;
+    let mut at = FIRST_FRAME;
+    let mut durable = 0;
+    let mut records = Vec::new();
     while number(at + 4, 4) == Some(salt) {
-        let (len, record) = (number(at, 4)? as usize, at + FRAME_HEADER);
+        let len = number(at, 4)? as usize;
+        let record = at + FRAME_HEADER;
         durable = number(at + 8, 8)?;
         records.extend(number(record + RECORD_LSN, 8).filter(|_| len > 0).map(|lsn| (lsn, record + len / 2)));
         at = record + len.next_multiple_of(8);
@@ -76,7 +80,8 @@ fn files(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// Adds 1 to a byte, so that a second time does not undo the first.
 fn change(path: &Path, at: u64) -> Option<()> {
-    let (file, mut byte) = (fs::File::options().read(true).write(true).open(path).ok()?, [0]);
+    let file = fs::File::options().read(true).write(true).open(path).ok()?;
+    let mut byte = [0];
     file.read_exact_at(&mut byte, at).ok()?;
     file.write_all_at(&[byte[0].wrapping_add(1)], at).ok()
 }

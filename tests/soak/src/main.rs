@@ -118,7 +118,8 @@ impl Soak {
         let seed = self.args.seed.unwrap_or_else(|| fastrand::u64(..1_000_000));
         let missing = self.binaries.missing();
         println!("seed {seed}; left out for lack of a right, a program or a flag: {missing:?}");
-        let (search, end) = (Mutex::new(Search::new(seed, missing)), Instant::now() + self.args.time);
+        let search = Mutex::new(Search::new(seed, missing));
+        let end = Instant::now() + self.args.time;
         let one = async |number: usize| {
             let draft = search.lock().next().context("no story")?;
             if let Some((happened, has_passed)) = self.judge(&format!("{seed}-{number}"), &draft.story).await? {
@@ -173,7 +174,8 @@ impl Soak {
     async fn shorten(&self, story: &Story, kind: &str, is_new: bool) -> anyhow::Result<Option<Story>> {
         let default = if self.args.stories.is_empty() && is_new { Duration::from_secs(300) } else { Duration::ZERO };
         let end = Instant::now() + self.args.shorten.filter(|_| is_new).unwrap_or(default);
-        let (mut shortest, mut needed) = (story.clone(), 0);
+        let mut shortest = story.clone();
+        let mut needed = 0;
         while let Some(shorter) = shortest.shorter().into_iter().nth(needed).filter(|_| Instant::now() < end) {
             let result = play(&shorter, &self.binaries).await?.result;
             if result.is_err_and(|e| e.downcast_ref::<Violation>().is_some_and(|broken| broken.kind == kind)) {
@@ -201,7 +203,9 @@ fn run() -> anyhow::Result<ExitCode> {
     let soak = Soak { args, binaries, tally: Mutex::default() };
     let ended = tokio::runtime::Runtime::new()?.block_on(async {
         let [term, interrupt, hangup] = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()].map(signal);
-        let (mut term, mut interrupt, mut hangup) = (term?, interrupt?, hangup?);
+        let mut term = term?;
+        let mut interrupt = interrupt?;
+        let mut hangup = hangup?;
         // Dropping a story ends its processes.
         tokio::select! {
             done = async { if soak.args.stories.is_empty() { soak.search().await } else { soak.replay().await } } => done,

@@ -147,7 +147,10 @@ impl SoakNode {
         let process = NodeProcess::spawn(&mut command, &self.dir.join("log"));
         let process = process.with_context(|| format!("cannot run {}", self.binary.display()))?;
         self.pid.store(process.id(), Relaxed);
-        (self.process, self.is_paused, self.is_odd, self.killed_at) = (Some(process), false, false, None);
+        self.process = Some(process);
+        self.is_paused = false;
+        self.is_odd = false;
+        self.killed_at = None;
         Ok(())
     }
 

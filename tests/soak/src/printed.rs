@@ -20,7 +20,10 @@ pub(crate) fn has_placeholder(command: &str) -> bool {
 /// Splits a command into words as a shell does. Fails if a shell would do more than that.
 pub(crate) fn words(command: &str) -> anyhow::Result<Vec<String>> {
     let refuse = |why: String| broken("advice", format!("a shell cannot take `mainstay {command}`: {why}"));
-    let (mut all, mut word, mut quote, mut chars) = (Vec::new(), None::<String>, None, command.chars());
+    let mut all = Vec::new();
+    let mut word = None::<String>;
+    let mut quote = None;
+    let mut chars = command.chars();
     while let Some(c) = chars.next() {
         match (quote, c) {
             (Some(open), _) if c == open => quote = None,

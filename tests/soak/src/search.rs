@@ -109,7 +109,8 @@ impl Search {
     }
 
     fn draw_features(&mut self) -> Vec<&'static str> {
-        let (mode, mut features) = (MODES.get(self.rng.usize(..=MODES.len())), Vec::new());
+        let mode = MODES.get(self.rng.usize(..=MODES.len()));
+        let mut features = Vec::new();
         for feature in FEATURES {
             let is_wanted = match feature.name {
                 name if MODES.contains(&name) => mode == Some(&name),
@@ -167,7 +168,8 @@ impl Search {
 
     /// Returns events, each with whether the next one follows at once. A change of primary often meets what still goes on.
     fn draw_events(&mut self, possible: &[&'static Event], is_async: bool) -> Vec<(&'static Event, bool)> {
-        let (count, mut events) = (self.rng.usize(3..=6), Vec::<(&Event, bool)>::new());
+        let count = self.rng.usize(3..=6);
+        let mut events = Vec::<(&Event, bool)>::new();
         while events.len() < count {
             let among: &[&str] = match events.last_mut() {
                 None if is_async && self.rng.bool() => &["slow", "narrow"],
@@ -207,7 +209,8 @@ mod tests {
 
     #[test]
     fn an_event_that_always_breaks_a_promise_becomes_rare() {
-        let (mut search, mut found) = (Search::new(1, Vec::new()), 0);
+        let mut search = Search::new(1, Vec::new());
+        let mut found = 0;
         for _ in 0..100 {
             let draft = search.next().unwrap();
             let end = draft.story.0.iter().position(|line| line.verb() == "undo");

@@ -63,7 +63,8 @@ impl Shell {
     }
 
     pub(crate) async fn run_words(&self, arguments: &[String], input: &str) -> anyhow::Result<CommandOutput> {
-        let (mut command, words) = (command(&self.binary), arguments.join(" "));
+        let mut command = command(&self.binary);
+        let words = arguments.join(" ");
         command.args(arguments).envs(self.env.clone()).stdin(std::fs::File::open(input)?);
         let takes_base = ["backup create", "backup restore-point"].iter().any(|name| words.starts_with(name));
         let timeout = if takes_base { TIMEOUT + DEAD_PRUNE } else { TIMEOUT };

@@ -54,7 +54,8 @@ impl Interval {
     /// Returns the part between two times, if there is one.
     #[must_use]
     pub fn within(&self, from_us: u64, to_us: u64) -> Option<Self> {
-        let (from_us, to_us) = (self.from_us.max(from_us), self.to_us.min(to_us));
+        let from_us = self.from_us.max(from_us);
+        let to_us = self.to_us.min(to_us);
         (from_us < to_us).then_some(Self { from_us, to_us, ..*self })
     }
 
@@ -83,7 +84,9 @@ pub fn flatten(all: impl IntoIterator<Item = Interval>) -> Vec<Interval> {
     let mut edges: Vec<_> = all.iter().flat_map(|interval| [interval.from_us, interval.to_us]).collect();
     edges.sort_unstable();
     edges.dedup();
-    let (mut later, mut open, mut flat) = (all.into_iter().peekable(), Vec::new(), Vec::new());
+    let mut later = all.into_iter().peekable();
+    let mut open = Vec::new();
+    let mut flat = Vec::new();
     for (&from_us, &to_us) in edges.iter().zip(edges.iter().skip(1)) {
         open.extend(std::iter::from_fn(|| later.next_if(|interval| interval.from_us == from_us)));
         open.retain(|interval| interval.to_us > from_us);

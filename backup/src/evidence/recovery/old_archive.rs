@@ -29,7 +29,8 @@ impl Recovery {
             Err(Error::NoRepository(_)) => return Ok(()),
             catalog => catalog?,
         };
-        let (access, (records, _)) = (repository.access().await?, repository.recoveries().await?);
+        let access = repository.access().await?;
+        let (records, _) = repository.recoveries().await?;
         let mut earlier = catalog.ordered_timelines();
         earlier.truncate(earlier.iter().position(|timeline| *timeline == self.timeline).unwrap_or(earlier.len()));
         let kept = history(&catalog, self.parent)?;

@@ -67,7 +67,8 @@ impl Claimant {
     /// Creates a fence for a timeline that may have no record yet. Returns false if another writer has this number.
     pub(crate) async fn fence_early(&mut self, Identity { cluster, timeline }: Identity, number: u64) -> Result<bool> {
         // The record of the owner says in which epoch, and where, it begins.
-        let (format, process) = (FORMAT, self.process);
+        let format = FORMAT;
+        let process = self.process;
         self.create_fence(FenceDoc { format, cluster, number, process, node: 1, timeline, ..FenceDoc::default() }).await
     }
 

@@ -125,11 +125,14 @@ impl Listing {
             name.ok_or_else(|| failed(format!("a listing of versions has {key:?}, which is not in the repository")))
         };
         let version = |entry: Entry, bytes| {
-            let (name, written) = (relative(&entry.key)?, parse_time(&entry.last_modified)?);
+            let name = relative(&entry.key)?;
+            let written = parse_time(&entry.last_modified)?;
             Ok::<_, Error>(ObjectVersion { name, id: entry.version_id, written, bytes })
         };
-        let (mut page, mut is_truncated, mut next_key, mut next_id) =
-            (VersionPage::default(), None, String::new(), None);
+        let mut page = VersionPage::default();
+        let mut is_truncated = None;
+        let mut next_key = String::new();
+        let mut next_id = None;
         for item in self.items {
             match item {
                 Item::Version(entry @ Entry { size, .. }) => page.versions.push(version(entry, Some(size))?),

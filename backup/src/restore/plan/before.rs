@@ -141,7 +141,8 @@ impl Planner {
         let is_prefix = self.prefix.as_deref() == Some(key);
         // Some programs mark a directory with a key of the same name.
         let mut search = ChangeSearch::new(key.as_bytes(), is_prefix && key.ends_with(['/', ':']));
-        let (mut upto, mut unread) = (Lsn::MAX, Some(Error::NoBase { timeline: history.timeline }));
+        let mut upto = Lsn::MAX;
+        let mut unread = Some(Error::NoBase { timeline: history.timeline });
         let mut doubt = None;
         while !search.has_ended() && upto > Lsn::ZERO && (upto > after || search.needs_state()) {
             self.forget_log();
@@ -166,7 +167,8 @@ impl Planner {
             if search.needs_state() {
                 search = self.see_base(history, &base, search, ChangeSearch::see_base).await?;
             }
-            (upto, unread) = (base.at.lsn, self.lost_base_error(&base).filter(|_| search.needs_state()));
+            upto = base.at.lsn;
+            unread = self.lost_base_error(&base).filter(|_| search.needs_state());
             if is_prefix && !search.needs_state() && search.removals().is_some_and(|r| r.of_client().is_some()) {
                 self.look_further(history, &mut search.prefix, &base).await?;
                 break;
@@ -212,7 +214,9 @@ impl Planner {
         let Some(chosen) = removals.of_client().map(|removal| removal.deletes.clone()) else { return Ok(()) };
         let is_open =
             |removals: &RemovalSearch, at| removals.series(&chosen).open_since().is_some_and(|since| since <= at);
-        let (mut upto, mut at, mut budget) = (from.at.lsn, from.at.ts, FURTHER_BYTES);
+        let mut upto = from.at.lsn;
+        let mut at = from.at.ts;
+        let mut budget = FURTHER_BYTES;
         while upto > Lsn::ZERO && is_open(removals, at) {
             let Some(base) = self.newest_base(history, |base| base.at.lsn < upto).await? else { break };
             let LogCoverage { mut slices, missing } = self.log_coverage(history, base.at.lsn, upto).await?;

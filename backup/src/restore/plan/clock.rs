@@ -66,7 +66,8 @@ impl Planner {
 
     /// Returns by how much the time of the cluster was ahead where a plan ends, if it was wrong.
     async fn wrong_time(&mut self, plan: &RestorePlan) -> Result<Option<i64>> {
-        let (timeline, base) = (plan.landing_timeline, &plan.base);
+        let timeline = plan.landing_timeline;
+        let base = &plan.base;
         // A next record whose time is ahead may have been written before the target.
         if let TargetMatch::Idle { next_ts } = plan.answer {
             let ranges = self.history(plan.timeline)?.ranges;

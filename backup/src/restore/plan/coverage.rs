@@ -72,7 +72,8 @@ pub(super) async fn oldest_record(repository: &Repository, timeline: TimelineId)
 /// As [`coverage_of`], and `Ambiguous` if an older timeline was still written after the newest one began.
 pub fn coverage(repository: &Repository, since: CommitTs) -> BoxFuture<'_, Result<RestoreCoverage>> {
     Box::pin(async move {
-        let (documents, is_early) = (DocumentCache::default(), |base: &BaseSummary| base.at.ts <= since);
+        let documents = DocumentCache::default();
+        let is_early = |base: &BaseSummary| base.at.ts <= since;
         if let Some(catalog) = Catalog::load_recent(repository, &documents, &is_early, 0).await?
             && !catalog.unread_bases().is_empty()
         {
@@ -131,7 +132,9 @@ impl Planner {
         };
         let last_before = |ts| all.iter().rfind(|base| base.at.ts <= ts).unwrap_or(oldest).at;
         let (_, last_ts) = self.last_usable(&history).await?;
-        let (mut start, mut gaps, mut gaps_since_us) = (last_before(since), Vec::new(), since.0);
+        let mut start = last_before(since);
+        let mut gaps = Vec::new();
+        let mut gaps_since_us = since.0;
         for end in [last_before(CommitTs(last_ts.0.saturating_sub(DAY_US))), newest.at] {
             if start.lsn >= end.lsn {
                 continue;
@@ -157,7 +160,8 @@ impl Planner {
     async fn path_ahead(&mut self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<(LogCoverage, Lsn)> {
         let mut coverage = LogCoverage::default();
         for &TimelineRange { timeline, from, to } in &history.ranges {
-            let (from, to) = (from.max(after.next()), to.min(upto));
+            let from = from.max(after.next());
+            let to = to.min(upto);
             if from > to {
                 continue;
             }
@@ -195,7 +199,8 @@ impl Planner {
         for missing in coverage.missing {
             let Some(next) = history.bases.iter().find(|base| base.at.lsn >= missing.last) else { continue };
             if let Some(last) = gaps.last_mut().filter(|last| last.last.next() >= missing.first) {
-                (last.last, last.to) = (last.last.max(missing.last), last.to.max(next.at.ts));
+                last.last = last.last.max(missing.last);
+                last.to = last.to.max(next.at.ts);
                 continue;
             }
             let from = match coverage.slices.iter().rfind(|slice| slice.to < missing.first) {

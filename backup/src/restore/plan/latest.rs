@@ -30,7 +30,8 @@ pub(crate) async fn is_in_latest(
     record: Position,
     own: impl Fn(Lsn) -> Option<Position>,
 ) -> Result<bool> {
-    let (documents, is_early) = (DocumentCache::default(), |base: &BaseSummary| base.at.lsn <= record.lsn);
+    let documents = DocumentCache::default();
+    let is_early = |base: &BaseSummary| base.at.lsn <= record.lsn;
     if let Some(catalog) = Catalog::load_recent(repository, &documents, &is_early, 0).await?
         && let Ok(true) = Planner::with(repository, catalog).await?.has(record, &own).await
     {

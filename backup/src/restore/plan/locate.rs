@@ -71,7 +71,8 @@ impl Planner {
             _ => None,
         });
         // A gap that ends at a fork is no news: an operator has left it with a forced promotion.
-        let (forks, gaps): (BTreeSet<_>, BTreeSet<_>) = (forks.collect(), gaps.collect());
+        let forks: BTreeSet<_> = forks.collect();
+        let gaps: BTreeSet<_> = gaps.collect();
         // A base backup follows a gap. The catalog may have left it out, because a wrong clock has given it an early name.
         if let Some(&last) = gaps.last().filter(|last| **last > lsn && !self.catalog.unread_bases().is_empty()) {
             return Err(Error::Gap { missing: vec![Missing { timeline, first: lsn.next(), last }] });
@@ -120,7 +121,9 @@ impl Planner {
         let next_base = history.bases.iter().find(|base| base.at.ts > ts).map(|base| base.at);
         let coverage = self.log_coverage(history, base.at.lsn, next_base.map_or(Lsn::MAX, |at| at.lsn)).await?;
         // Timestamps increase along a history, so a binary search finds the first slice that ends after `ts`.
-        let (mut low, mut high, mut last) = (0, coverage.slices.len(), base.at.into());
+        let mut low = 0;
+        let mut high = coverage.slices.len();
+        let mut last = base.at.into();
         while let Some(slice) = coverage.slices.get(low + (high - low) / 2).filter(|_| low < high) {
             match self.end_of(slice).await? {
                 end if end.ts <= ts => (low, last) = (low + (high - low) / 2 + 1, end),

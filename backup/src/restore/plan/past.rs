@@ -167,7 +167,8 @@ pub fn last_intact<'a>(
         let mut found = None;
         let search = async {
             // Seconds before `latest`. The distance doubles until a time works or is too early, and then the rest is halved.
-            let (mut low, mut high) = (0_u64, None);
+            let mut low = 0_u64;
+            let mut high = None;
             while high != Some(low) {
                 let back = high.map_or((2 * low).saturating_sub(1), |high| low + (high - low) / 2);
                 let second = (latest.0 / SECOND_US).checked_sub(back).filter(|_| back <= SEARCH_BACK_MAX)?;
@@ -212,7 +213,8 @@ async fn plan_intact(
     target: Target<'_>,
     timeline: Option<TimelineId>,
 ) -> Result<Option<RestorePlan>> {
-    let (plan, access) = (plan(past, target, timeline).await?, &past.access().await?);
+    let plan = plan(past, target, timeline).await?;
+    let access = &past.access().await?;
     let base = &plan.base;
     let tables = base.tables.iter().map(|table| (ObjectName::Table(table.blake3), table.bytes));
     let manifest = (!base.is_empty()).then_some((ObjectName::Manifest(base.manifest.blake3), base.manifest.bytes));

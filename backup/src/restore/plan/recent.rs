@@ -115,6 +115,7 @@ impl<'a> PlanRequest<'a> {
 
 /// Returns the oldest base backup of the restore point `name`, or `None` if it is unusable. The planner says why.
 async fn oldest_base_of_point(repository: &Repository, name: &str) -> Result<Option<Ulid>> {
-    let (cluster, access) = (repository.verify_owner(None).await?.cluster, repository.access().await?);
+    let cluster = repository.verify_owner(None).await?.cluster;
+    let access = repository.access().await?;
     Ok(split_object_error(bases_named(&access, cluster, name).await)?.unwrap_or_default().pop_first())
 }

@@ -185,14 +185,16 @@ impl RemovalSearch {
     }
 
     fn set(&mut self, range: Range<KeyBound>, remover: Option<Remover>) {
-        let (before, bytes) = (self.removers.len(), DELETE_BYTES + 2 * range.start.bytes().len());
+        let before = self.removers.len();
+        let bytes = DELETE_BYTES + 2 * range.start.bytes().len();
         match remover {
             Some(remover) => self.removers.insert(range, remover),
             None => self.removers.remove(range),
         }
         self.bytes += bytes * usize::from(remover.is_some() || self.removers.len() > before);
         if self.bytes > BYTES_MAX {
-            (self.removers, self.followed) = (KeyMap::new(), self.decided);
+            self.removers = KeyMap::new();
+            self.followed = self.decided;
         }
     }
 
@@ -207,7 +209,8 @@ impl RemovalSearch {
         if let Some(view) = data {
             self.count_in(view, open.into_iter().collect())?;
         }
-        (self.decided, self.bytes) = (self.followed, 0);
+        self.decided = self.followed;
+        self.bytes = 0;
         if let Some(chosen) = self.of_client() {
             self.final_before = self.series(&chosen.deletes).open_since().unwrap_or(CommitTs(u64::MAX));
         }
@@ -217,7 +220,10 @@ impl RemovalSearch {
     /// Counts the keys of a base backup. Each read costs requests, so it stops once more keys would change no answer.
     fn count_in(&mut self, view: &View, mut open: Vec<(Range<KeyBound>, Remover)>) -> Result<()> {
         open.sort_by_key(|(_, remover)| *remover);
-        let (mut chosen, mut has_range, mut is_series, mut seen) = (false, false, false, 0);
+        let mut chosen = false;
+        let mut has_range = false;
+        let mut is_series = false;
+        let mut seen = 0;
         for (range, remover) in open {
             for newer in self.all.get(seen..remover.index).unwrap_or_default() {
                 is_series = if chosen {
@@ -225,7 +231,8 @@ impl RemovalSearch {
                 } else {
                     newer.is_choice()
                 };
-                (chosen, has_range) = (chosen || newer.is_choice(), has_range || newer.is_range());
+                chosen = chosen || newer.is_choice();
+                has_range = has_range || newer.is_range();
             }
             seen = remover.index;
             let wants_more = |removal: &Removal| match remover.is_range {

@@ -111,7 +111,8 @@ impl Planner {
         let Some(span) = self.last_written_before(moment).await?.filter(|span| span.timeline != newest.timeline) else {
             return in_newest;
         };
-        let (other, both) = (self.history(span.timeline)?, choices(&[span.timeline, newest.timeline]));
+        let other = self.history(span.timeline)?;
+        let both = choices(&[span.timeline, newest.timeline]);
         let in_other = match self.find(&other, moment).await? {
             // Only a later record of the newest history shows that no cluster was running then.
             Err(Error::AfterArchive { .. }) if in_newest.is_err() => return in_newest,

@@ -83,7 +83,8 @@ pub(crate) async fn read_base<T: Send + 'static>(
     let (manifest, entries) = try_join!(fetch_manifest(&access, base), read_ends(&access, &base.tables).try_collect())?;
     let repository = repository.clone();
     let found = blocking(move || {
-        let (env, dir) = (repository.env().clone(), Path::new(NOWHERE));
+        let env = repository.env().clone();
+        let dir = Path::new(NOWHERE);
         let env = Env { fs: Arc::new(RemoteTables::new(&env, dir, repository, entries)?), ..env };
         let view = ReadOnly::view_of(&env, dir, &Options::with_memory_limit(READ_MEMORY), &manifest)?;
         Ok(read(&view.with_expired())?)

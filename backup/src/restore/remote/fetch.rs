@@ -176,10 +176,12 @@ impl RemoteTables {
     async fn finish(&self) -> Result<Option<String>> {
         let this = self.clone();
         blocking(move || {
-            let (fs, dir) = (this.fs(), &this.inner.dir);
+            let fs = this.fs();
+            let dir = &this.inner.dir;
             let Some(list) = RemoteTableList::read(fs, dir)? else { return Ok(None) };
             let failed = |e| final_if_not_synced(&this.inner.env, dir, Error::not_synced(dir)(e));
-            let (path, sync) = (dir.join(NAME), || fs.sync_dir(dir).map_err(failed));
+            let path = dir.join(NAME);
+            let sync = || fs.sync_dir(dir).map_err(failed);
             sync()?;
             fs.remove_file(&path).map_err(Error::io("remove", &path))?;
             sync().map(|()| Some(list.restore_point))

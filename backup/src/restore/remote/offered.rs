@@ -101,7 +101,8 @@ impl OfferedBase {
 
     async fn ends(&self, tables: &[TableRef]) -> StepResult<Vec<RemoteTableEntry>> {
         let access = self.step(self.point.repository.access()).await?;
-        let (mut ends, mut entries) = (read_ends(&access, tables), Vec::new());
+        let mut ends = read_ends(&access, tables);
+        let mut entries = Vec::new();
         while let Some(entry) = self.step(ends.try_next()).await? {
             entries.push(entry);
         }

@@ -21,12 +21,14 @@ fn print(days: u64, task: &str, Cost { listings, others, bytes }: Cost, more: &s
 
 /// Runs a command. Returns its peak memory in KiB, which only Linux shows.
 fn run(old: &OldRepository, words: &str) -> Option<u64> {
-    let (dir, binary) = (tempfile::tempdir().unwrap(), std::env::var("MAINSTAY_BINARY").expect("set MAINSTAY_BINARY"));
+    let dir = tempfile::tempdir().unwrap();
+    let binary = std::env::var("MAINSTAY_BINARY").expect("set MAINSTAY_BINARY");
     let url = format!("s3://bucket/p?endpoint={}&region=us-east-1", old.bucket.endpoint());
     let mut command = Command::new(binary);
     command.args(words.split(' ')).args(["--repository", &url]).current_dir(&dir).stdout(Stdio::null());
     let mut child = command.envs([("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "secret")]).spawn().unwrap();
-    let (status, mut peak) = (format!("/proc/{}/status", child.id()), None);
+    let status = format!("/proc/{}/status", child.id());
+    let mut peak = None;
     loop {
         let text = std::fs::read_to_string(&status).unwrap_or_default();
         peak = text.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok()).or(peak);
@@ -54,7 +56,8 @@ async fn what_the_commands_cost_after_a_year() {
             "report audit --since 365d",
             "backup verify --sample 0%",
         ] {
-            let (began, mut peak) = (Instant::now(), None);
+            let began = Instant::now();
+            let mut peak = None;
             let cost = Cost::of(&[&old.bucket], async { peak = run(&old, words) }).await;
             print(
                 days,

@@ -69,14 +69,17 @@ fn now_us() -> u64 {
 
 /// Returns the cost of each way to get the recent data back. The last one takes over the repository.
 async fn costs_of_restores(old: &OldRepository) -> Vec<(&'static str, Cost)> {
-    let (dir, buckets, (epoch, end)) = (tempfile::tempdir().unwrap(), &[&old.bucket], old.end());
+    let dir = tempfile::tempdir().unwrap();
+    let buckets = &[&old.bucket];
+    let (epoch, end) = old.end();
     let options = RestoreOptions { engine: Options::tiny(), ..RestoreOptions::default() };
     let (_, earlier) = old.log.at(old.base_us - 5 * DAY_US / 2);
     // This happens once in the life of a repository, and looks at both ends of each timeline.
     let start = Cost::of(buckets, async { inventory::restart(&old.open()).await.unwrap() }).await;
     assert!(start.others < 50, "the start of the inventory reads old base backups: {start:?}");
     let latest = async {
-        let (repository, data) = (old.open(), dir.path().join("latest"));
+        let repository = old.open();
+        let data = dir.path().join("latest");
         let plan = plan_with_versions(&repository, Target::Latest, None, None).await.unwrap();
         assert_eq!((plan.records, &plan.problems), (TAIL, &Vec::new()));
         assert_eq!(restore(&repository, &plan, &data, &options).await.unwrap().1.lsn, end.lsn);
@@ -102,7 +105,8 @@ async fn costs_of_restores(old: &OldRepository) -> Vec<(&'static str, Cost)> {
             assert_eq!(tail.next(mainstay_engine::Lsn(lsn)).await.unwrap().is_empty(), lsn == end.lsn.0);
         }
     };
-    let (builder, data) = (Backups::builder("s3://bucket/p").within(old.open()).take_over(true), dir.path().join("db"));
+    let builder = Backups::builder("s3://bucket/p").within(old.open()).take_over(true);
+    let data = dir.path().join("db");
     let open = move || {
         let (db, backups) = builder.open(&data).unwrap();
         backups.close(db).unwrap();
@@ -129,14 +133,18 @@ async fn costs_of_restores(old: &OldRepository) -> Vec<(&'static str, Cost)> {
 fn next_primary(old: &OldRepository) -> WriterInfo {
     let (epoch, end) = old.end();
     let id = WriterId { timeline: epoch.timeline, epoch: end.epoch.next(), ..WRITER };
-    let (log, lineage) = (MemoryLog::new(&old.log_of_node().epoch(id.epoch.0, 1)), Some(WriterLineage::default()));
-    let (role, decision) = (WriterRole::Primary, OperatorDecision::None);
+    let log = MemoryLog::new(&old.log_of_node().epoch(id.epoch.0, 1));
+    let lineage = Some(WriterLineage::default());
+    let role = WriterRole::Primary;
+    let decision = OperatorDecision::None;
     WriterInfo { id, role, log, lineage, decision, copy: None, is_embedded: false, is_client_write: |_| true }
 }
 
 /// Returns the cost of each task that a new primary begins.
 async fn costs_of_a_failover(old: &OldRepository, copy: &OldRepository) -> Vec<(&'static str, Cost)> {
-    let (buckets, repository, (_, end)) = (&[&old.bucket, &copy.bucket], &old.open(), old.end());
+    let buckets = &[&old.bucket, &copy.bucket];
+    let repository = &old.open();
+    let (_, end) = old.end();
     let writer = next_primary(old);
     let id = writer.id;
     let mut claimant = Claimant::new(repository.clone(), 7);
@@ -158,14 +166,16 @@ async fn costs_of_a_failover(old: &OldRepository, copy: &OldRepository) -> Vec<(
         assert_eq!(proved.gaps(old.base_us, end.ts.0)[0], []);
     };
     let copying = async {
-        let (to, progress) = (copy.open(), CopyProgress::default());
+        let to = copy.open();
+        let progress = CopyProgress::default();
         let copier =
             Copier::start(repository, &to, Some(id.timeline), CopyScope::Continue, progress.clone()).await.unwrap();
         copier.copy_log().await.and(copier.copy_bases().await).and(copier.check().await).unwrap();
         assert_eq!((progress.end(id.timeline), progress.stats().bytes), (Some(end), 0));
     };
     let from_copy = async { assert_eq!(plan(&copy.open(), Target::Latest, None).await.unwrap().records, TAIL) };
-    let (since, documents) = (CommitTs(end.ts.0 - DAY_US), DocumentCache::default());
+    let since = CommitTs(end.ts.0 - DAY_US);
+    let documents = DocumentCache::default();
     let console = async || {
         let covered = coverage_of(repository, Some(id.timeline), since, &documents).await.unwrap();
         assert_eq!(
@@ -218,7 +228,8 @@ async fn a_failover_costs_the_same_at_any_age() {
 #[tokio::test]
 async fn a_node_that_starts_and_then_leads_lists_the_log_once_for_each_claim() {
     let old = OldRepository::new(YOUNG, now_us());
-    let (primary, env) = (next_primary(&old), Env { clock: SimClock::new(CommitTs(now_us())), ..Env::real() });
+    let primary = next_primary(&old);
+    let env = Env { clock: SimClock::new(CommitTs(now_us())), ..Env::real() };
     let store = Arc::clone(old.open().access().await.unwrap().store());
     let mut claimant = Claimant::new(Repository::in_store(store, "s3://bucket/p", env, Default::default(), None), 7);
     for writer in [WriterInfo { role: WriterRole::Starting, ..primary.clone() }, primary] {
@@ -234,7 +245,9 @@ async fn a_node_that_starts_and_then_leads_lists_the_log_once_for_each_claim() {
 async fn commands_for_the_whole_history_see_all_of_it_and_read_each_document_at_most_twice() {
     let shape = HistorySize { days: 25, seconds_per_object: 15, tables: 20 };
     let old = OldRepository::new(shape, now_us());
-    let (buckets, repository, bases) = (&[&old.bucket], &old.open(), shape.days + 1);
+    let buckets = &[&old.bucket];
+    let repository = &old.open();
+    let bases = shape.days + 1;
     let list = Cost::of(buckets, async { assert_eq!(repository.bases().await.unwrap().len() as u64, bases) }).await;
     assert!((bases..bases + 3).contains(&list.others) && list.listings == 1, "{list:?}");
 
@@ -263,7 +276,9 @@ async fn commands_for_the_whole_history_see_all_of_it_and_read_each_document_at_
 #[tokio::test]
 async fn a_report_lists_the_ends_of_a_long_period_and_what_no_record_covers() {
     let old = OldRepository::new(HistorySize { days: 12, seconds_per_object: 4, tables: 10 }, now_us());
-    let (buckets, repository, began_us) = (&[&old.bucket], &old.open(), old.log.epochs[0].first_us);
+    let buckets = &[&old.bucket];
+    let repository = &old.open();
+    let began_us = old.log.epochs[0].first_us;
     let covering = async {
         let covered = coverage(repository, CommitTs(began_us)).await.unwrap();
         assert_eq!((covered.window_us, covered.gaps), (Some((began_us, old.end().1.ts.0)), vec![]));

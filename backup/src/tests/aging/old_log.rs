@@ -62,7 +62,8 @@ pub(super) fn timestamp(us: u64) -> Timestamp {
 
 impl OldLog {
     pub(super) fn new(step_us: u64, chained_us: u64) -> Self {
-        let (mut write, mut batch) = (Batch::new(), Vec::new());
+        let mut write = Batch::new();
+        let mut batch = Vec::new();
         write.put(b"key", &noise(1, VALUE_BYTES)).unwrap();
         write.encode(&mut batch);
         Self { epochs: Vec::new(), step_us, chained_us, batch, lost: Mutex::default() }
@@ -99,7 +100,8 @@ impl OldLog {
             Some(parent) => (Kind::TimelineStart, start(parent)),
             None => (Kind::EpochStart, Vec::new()),
         };
-        let (header, mut bytes) = (Header { kind, epoch: epoch.epoch, lsn, ts, session: 0, sequence: 0 }, Vec::new());
+        let header = Header { kind, epoch: epoch.epoch, lsn, ts, session: 0, sequence: 0 };
+        let mut bytes = Vec::new();
         encode(&mut bytes, prev.chain, &header, |out| out.extend_from_slice(&body));
         (prev, bytes)
     }
@@ -138,7 +140,8 @@ impl Generated for OldLog {
     fn list(&self, from: &str) -> Box<dyn Iterator<Item = Entry> + '_> {
         let from = from.to_owned();
         Box::new(self.epochs.iter().flat_map(move |epoch| {
-            let (mut low, mut high) = (epoch.first.0, epoch.last.0 + 1);
+            let mut low = epoch.first.0;
+            let mut high = epoch.last.0 + 1;
             if epoch.name(epoch.last) < from {
                 low = high;
             }

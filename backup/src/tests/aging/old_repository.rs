@@ -112,7 +112,8 @@ impl OldRepository {
             let created_us = self.base_us - (days - day) * DAY_US;
             let (epoch, at) = self.log.at(created_us);
             let table = |n: u64| {
-                let (id, blake3) = (TableId(n.into()), ContentHash::of(&n.to_le_bytes()));
+                let id = TableId(n.into());
+                let blake3 = ContentHash::of(&n.to_le_bytes());
                 if day == 0 || n >= (day - 1) * tables / 10 + tables {
                     self.put(ObjectName::Table(blake3), content.clone(), created_us);
                 }
@@ -139,11 +140,14 @@ impl OldRepository {
         let mut earlier = Vec::new();
         for (number, log) in (1..).zip(&self.log.epochs) {
             let EpochLog { timeline, parent, epoch, prev, first: start_lsn, first_us: created_us, last } = *log;
-            let (format, cluster, node) = (FORMAT, CLUSTER, WRITER.node);
+            let format = FORMAT;
+            let cluster = CLUSTER;
+            let node = WRITER.node;
             if parent.is_some() || number == 1 {
                 let (fork_chain, cause) =
                     parent.map_or((None, TimelineCause::Created), |_| (Some(prev.chain), TimelineCause::Restore));
-                let (parent, fork_lsn) = (parent.unwrap_or_default(), prev.lsn);
+                let parent = parent.unwrap_or_default();
+                let fork_lsn = prev.lsn;
                 let doc = TimelineDoc {
                     format,
                     cluster,
@@ -173,7 +177,8 @@ impl OldRepository {
                 created_us,
             };
             self.put_document(ObjectName::Epoch(timeline, epoch), &doc, created_us);
-            let (start_ts, start_chain) = (CommitTs(created_us), Some(self.log.at(created_us).1.chain));
+            let start_ts = CommitTs(created_us);
+            let start_chain = Some(self.log.at(created_us).1.chain);
             let process = Ulid(number.into());
             let fence =
                 FenceDoc { format, cluster, number, process, node, timeline, epoch, start_lsn, start_ts, start_chain };
@@ -194,7 +199,8 @@ impl OldRepository {
     /// Both objectives were met. Each failover has lost the records of its last five minutes, so only the log proves those.
     fn add_objectives(&self) {
         const LENGTH_US: u64 = HOUR_US / 12;
-        let (rpo_ms, rto_ms) = (Some(self.shape.seconds_per_object * 5000), Some(3_600_000));
+        let rpo_ms = Some(self.shape.seconds_per_object * 5000);
+        let rto_ms = Some(3_600_000);
         let second = std::time::Duration::from_secs(1);
         let speed = RestoreSpeed {
             table_bytes: 1 << 30,
@@ -223,7 +229,8 @@ impl OldRepository {
                 archived_us: Some(time_us),
                 ..NodeSummary::default()
             };
-            let (exposure, restore) = (intervals(rpo_ms), intervals(rto_ms));
+            let exposure = intervals(rpo_ms);
+            let restore = intervals(rto_ms);
             let history = Objectives { exposure, restore, summaries: vec![summary], ..Objectives::default() };
             self.put_document(ObjectName::Objectives(time_us), &ObjectivesDoc { format: FORMAT, history }, time_us);
         }
@@ -232,7 +239,8 @@ impl OldRepository {
 
 fn log(shape: HistorySize, base_us: u64) -> OldLog {
     let step_us = shape.seconds_per_object * SECOND_US;
-    let (began_us, end_us) = (base_us - shape.days * DAY_US, base_us + TAIL * step_us);
+    let began_us = base_us - shape.days * DAY_US;
+    let end_us = base_us + TAIL * step_us;
     // The start of each epoch, and whether it is a restore.
     let failovers = (7..shape.days).step_by(7).map(|days| (base_us - days * DAY_US + DAY_US / 2, false));
     let restores =
@@ -264,7 +272,8 @@ fn log(shape: HistorySize, base_us: u64) -> OldLog {
 
 /// Returns the manifest of a store without keys, whose last record is at this position.
 fn empty_manifest(at: Position) -> Vec<u8> {
-    let (dir, options) = (tempfile::tempdir().unwrap(), Options::tiny());
+    let dir = tempfile::tempdir().unwrap();
+    let options = Options::tiny();
     let data = dir.path().join("data");
     let store = Builder::create_incomplete(Env::real(), &data, &options, at).unwrap();
     store.finish_seed(Identity { cluster: CLUSTER, timeline: T1 }).unwrap();

@@ -93,7 +93,9 @@ async fn a_base_backup_after_a_gap_is_found_even_if_its_name_and_its_date_are_wr
     let bytes = old.bucket.edit(|objects| objects.remove(&name).unwrap().bytes);
     let doc = BaseDoc { id: Ulid::from_parts(1, 2), ..BaseDoc::decode(&ObjectName::Repo, &bytes).unwrap() };
     old.put_document(ObjectName::Base(doc.id), &doc, old.base_us - 3 * DAY_US);
-    let (timeline, first_lsn, last_lsn) = (doc.timeline, Lsn(doc.at.lsn.0 - 5), doc.at.lsn);
+    let timeline = doc.timeline;
+    let first_lsn = Lsn(doc.at.lsn.0 - 5);
+    let last_lsn = doc.at.lsn;
     let gap = GapDoc { format: FORMAT, cluster: CLUSTER, timeline, first_lsn, last_lsn, node: 0, created_us: 0 };
     old.put_document(ObjectName::Gap(timeline, first_lsn, last_lsn), &gap, 0);
     old.log.lost.lock().push(first_lsn..=Lsn::MAX);
@@ -112,7 +114,8 @@ async fn a_writer_without_fences_that_returns_to_an_old_timeline_makes_a_restore
 #[tokio::test]
 async fn a_prune_deletes_nothing_if_a_kept_document_fails_at_its_second_reading() {
     let old = OldRepository::new(SPARSE, now_us());
-    let (kept, reads) = (base_names(&old)[68].clone(), AtomicUsize::new(0));
+    let kept = base_names(&old)[68].clone();
+    let reads = AtomicUsize::new(0);
     old.bucket.answer(move |request| {
         let fails = request.object() == kept && reads.fetch_add(1, Ordering::Relaxed) > 0;
         fails.then(|| Answer::refusal(404, "NoSuchKey", "It is gone."))
@@ -127,7 +130,8 @@ async fn a_prune_deletes_nothing_if_a_kept_document_fails_at_its_second_reading(
 async fn the_daily_test_reads_its_share_of_the_newest_restore_and_finds_what_that_lacks() {
     let old = OldRepository::new(SPARSE, now_us());
     let check = async |share| verify_latest(&old.open(), None, share, |_, _| ()).await.unwrap();
-    let (all, half) = (check(1.0).await, check(0.5).await);
+    let all = check(1.0).await;
+    let half = check(0.5).await;
     assert_eq!((all.objects_read, all.objects), (TAIL + 1, TAIL + 1));
     assert!((all.bytes_read * 2 / 5..=all.bytes_read / 2).contains(&half.bytes_read), "{half:?}");
     assert_eq!([check(0.0).await.objects_read, check(1e-9).await.objects_read], [0, 1]);

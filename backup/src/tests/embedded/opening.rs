@@ -97,10 +97,14 @@ impl Run {
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 fn thirty_generations_on_empty_disks_lose_no_flushed_write_and_cost_the_same() {
     let seed = mainstay_tasks::sim::seeds::one(Env::real().rng.next_u64());
-    let (site, rng) = (Site::new(), SeededRng::new(seed));
-    let (mut confirmed, mut requests, mut running) = (BTreeSet::new(), Vec::new(), None::<Arc<Run>>);
+    let site = Site::new();
+    let rng = SeededRng::new(seed);
+    let mut confirmed = BTreeSet::new();
+    let mut requests = Vec::new();
+    let mut running = None::<Arc<Run>>;
     for generation in 1..=30 {
-        let (name, port) = (format!("{generation}"), site.bucket.another_port());
+        let name = format!("{generation}");
+        let port = site.bucket.another_port();
         // The two that are compared close, and so do those before them.
         let is_compared = [1, 2, 29, 30].contains(&generation);
         let end = if is_compared { 0 } else { rng.below(4) };
@@ -114,7 +118,8 @@ fn thirty_generations_on_empty_disks_lose_no_flushed_write_and_cost_the_same() {
         let run = std::thread::scope(|scope| {
             let old = running.take().map(|old| {
                 // One write is confirmed after the download, just before the fence. Others race with everything.
-                let (last, key) = (Arc::downgrade(&old), format!("{name}-before-the-fence"));
+                let last = Arc::downgrade(&old);
+                let key = format!("{name}-before-the-fence");
                 confirmed.insert(key.clone());
                 port.answer(move |request| {
                     let is_fence = request.method == "PUT" && request.object().contains("owner/");
@@ -284,7 +289,8 @@ fn it_accepts_writes_again_if_the_other_writer_gives_up() {
     let old = site.open("old", false).unwrap();
     old.confirm("old");
     // The new one can create its fence, but cannot read on.
-    let (port, is_fenced) = (site.bucket.another_port(), AtomicI64::new(0));
+    let port = site.bucket.another_port();
+    let is_fenced = AtomicI64::new(0);
     port.answer(move |request| {
         is_fenced
             .fetch_add(i64::from(request.method == "PUT" && request.object().contains("owner/")), Ordering::Relaxed);
@@ -376,7 +382,8 @@ fn it_waits_until_the_owner_has_closed() {
     let site = Site::new();
     let old = site.open("old", false).unwrap();
     old.confirm("early");
-    let (port, (asked, has_asked)) = (site.bucket.another_port(), std::sync::mpsc::channel());
+    let port = site.bucket.another_port();
+    let (asked, has_asked) = std::sync::mpsc::channel();
     // It reads the clock of the store only if the owner has not closed.
     port.answer(move |request| request.object().contains("probe/").then(|| asked.send(())).and(None));
     std::thread::scope(|scope| {
@@ -393,7 +400,8 @@ fn a_program_restores_a_moment_and_continues_from_it_only_on_request() {
     let site = Site::new();
     site.run("first", "1");
     let Run { db, backups, port } = site.open("second", false).unwrap();
-    let (lsn, time) = (db.put("2", "").unwrap(), SystemTime::now());
+    let lsn = db.put("2", "").unwrap();
+    let time = SystemTime::now();
     db.delete_prefix("").unwrap();
     backups.close(db).unwrap();
     site.builder(&port).restore_to_time(site.place.join("closed"), SystemTime::now()).unwrap();
@@ -460,7 +468,8 @@ fn a_lost_document_hides_no_write() {
 #[test]
 fn a_gap_is_reported_while_the_repository_is_down() {
     let site = Site::new();
-    let (port, options) = (site.bucket.another_port(), Options { retained_log_bytes: 64 << 10, ..Options::tiny() });
+    let port = site.bucket.another_port();
+    let options = Options { retained_log_bytes: 64 << 10, ..Options::tiny() };
     let (db, backups) = site.builder(&port).options(options).open(site.place.join("data")).unwrap();
     backups.flush(PATIENCE).unwrap();
     port.answer(|_| Some(Answer::refusal(503, "SlowDown", "down")));
@@ -511,7 +520,8 @@ fn restored_data_that_opens_without_its_repository_decides_when_that_is_back() {
         let Run { db, backups, port } = site.open("old", false).unwrap();
         let lsn = db.put("old", "").unwrap();
         backups.close(db).unwrap();
-        let (builder, dir) = (site.builder(&port), site.place.join("new"));
+        let builder = site.builder(&port);
+        let dir = site.place.join("new");
         if is_rollback { builder.restore_to_lsn(dir, lsn) } else { builder.restore_to_time(dir, SystemTime::now()) }
             .unwrap();
         if is_behind {
@@ -541,7 +551,8 @@ fn an_outage_of_the_bucket_does_not_let_a_second_program_oust_the_owner() {
     cut_after(&old.port, 0);
     old.db.put("late", "").unwrap();
     site.let_time_pass();
-    let (port, (asked, has_asked)) = (site.bucket.another_port(), std::sync::mpsc::channel());
+    let port = site.bucket.another_port();
+    let (asked, has_asked) = std::sync::mpsc::channel();
     port.answer(move |request| request.object().contains("manifest/").then(|| asked.send(())).and(None));
     std::thread::scope(|scope| {
         let new = scope.spawn(|| keys(&site.open_by(port, "new", false).unwrap().db));
@@ -561,17 +572,20 @@ fn a_prune_skips_the_log_of_kept_generations_and_leaves_no_pin_if_it_is_cut_off(
         site.run(&format!("{generation}"), "key");
     }
     let lists = |request: &Request, part: &str| request.parameter("prefix").is_some_and(|prefix| prefix.contains(part));
-    let (port, (asked, has_asked)) = (site.bucket.another_port(), std::sync::mpsc::channel());
+    let port = site.bucket.another_port();
+    let (asked, has_asked) = std::sync::mpsc::channel();
     // Only a prune lists the tables. That request hangs until the test ends.
     let hang = Arc::new(parking_lot::Mutex::new(()));
-    let (_held, hanging) = (hang.lock(), Arc::clone(&hang));
+    let _held = hang.lock();
+    let hanging = Arc::clone(&hang);
     port.answer(move |request| lists(request, "sst/").then(|| (asked.send(()), drop(hanging.lock()))).and(None));
     let (db, backups) = site.builder(&port).keep("8d").open(site.place.join("8")).unwrap();
     has_asked.recv().unwrap();
     backups.close(db).unwrap();
     assert_eq!(site.bucket.names("p/pin/"), [""; 0]);
 
-    let (port, keep) = (site.bucket.another_port(), "8d".parse().unwrap());
+    let port = site.bucket.another_port();
+    let keep = "8d".parse().unwrap();
     tokio::runtime::Runtime::new()
         .unwrap()
         .block_on(crate::upkeep::prune::prune(&in_bucket(&port, "p"), None, &keep, false))

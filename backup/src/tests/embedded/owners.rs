@@ -147,14 +147,18 @@ fn a_database_that_was_taken_over_stops_uploading() {
 #[test]
 #[cfg_attr(not(feature = "slow-tests"), ignore = "needs the feature slow-tests")]
 fn a_start_costs_the_same_after_hundreds() {
-    let (place, bucket) = (Place::new(), Bucket::start());
+    let place = Place::new();
+    let bucket = Bucket::start();
     // More than one directory of fences.
     for start in 0..270 {
-        let (db, bases, port) = (place.open("data"), bucket.names("p/base/").len(), bucket.another_port());
+        let db = place.open("data");
+        let bases = bucket.names("p/base/").len();
+        let port = bucket.another_port();
         let backups = place.backups().keep("7d").within(in_bucket(&port, "p")).start(&db).unwrap();
         db.put("start", start.to_string()).unwrap();
         drop(db);
-        let (requests, has_upkeep) = (port.requests().len(), bucket.names("p/base/").len() > bases);
+        let requests = port.requests().len();
+        let has_upkeep = bucket.names("p/base/").len() > bases;
         println!("start {start}: {requests} requests");
         assert!(is_protected(&backups), "{:?}", backups.status());
         // A new directory of the inventory begins with the sum of the last one.
@@ -198,10 +202,12 @@ fn no_repository_is_created_among_backups() {
 
 #[test]
 fn a_short_run_audits_and_prunes_when_that_is_due() {
-    let (place, bucket) = (Place::new(), Bucket::start());
+    let place = Place::new();
+    let bucket = Bucket::start();
     let clock = SimClock::new(Env::real().clock.wall());
     let run = |keep: &str| {
-        let (db, port) = (place.open("data"), bucket.another_port());
+        let db = place.open("data");
+        let port = bucket.another_port();
         let env = Env { clock: Arc::clone(&clock) as _, ..Env::real() };
         let backups = place.backups().keep(keep).within(in_bucket(&port, "p").with_env(env)).start(&db).unwrap();
         drop(db);

@@ -228,7 +228,8 @@ impl Judge<'_> {
             expected.must_succeed &= !is_refused;
         }
         let has_changed_later = |other: usize| {
-            let (others, first) = (self.moments(other), self.lines()[other].first);
+            let others = self.moments(other);
+            let first = self.lines()[other].first;
             let later = self.end(other).and_then(|end| Some((last_change(&others[..=end])?, end)));
             later.is_some_and(|(later, end)| {
                 let is_own = later >= first && moments.get(later + 1).is_none_or(|m| m.at != others[later + 1].at);

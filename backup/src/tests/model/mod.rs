@@ -36,7 +36,8 @@ type Tally = BTreeMap<(&'static str, &'static str), u64>;
 
 #[tokio::test]
 async fn a_restore_is_exact_or_says_why_not() {
-    let (mut tally, mut histories) = (Tally::new(), 0);
+    let mut tally = Tally::new();
+    let mut histories = 0;
     for seed in seeds::chosen(0..HISTORIES) {
         histories += 1;
         println!("MAINSTAY_SEED={seed}");
@@ -86,7 +87,8 @@ async fn try_target(judge: &Judge<'_>, tally: &mut Tally) {
     let report = |what: &str| {
         let result = result.as_ref().map_or_else(|e| format!("error: {e}"), |(plan, _)| plan.to_string());
         let Judge { is_copy, prefix, .. } = judge;
-        let (story, timeline) = (world.story.join("\n"), named.map(|line| world.lines[line].id));
+        let story = world.story.join("\n");
+        let timeline = named.map(|line| world.lines[line].id);
         format!(
             "{story}\nrestore to {target} on {timeline:?}, copy: {is_copy}, prefix: {prefix:?}\n{expected:?}\n{result}\n{what}"
         )

@@ -24,7 +24,8 @@ pub(super) struct RemainingObjects {
 
 impl RemainingObjects {
     pub(super) async fn read(store: &FaultStore) -> Self {
-        let (mut bases, mut sizes) = (Vec::new(), Vec::new());
+        let mut bases = Vec::new();
+        let mut sizes = Vec::new();
         for (name, bytes) in contents(store).await {
             let name = ObjectName::parse(&name).unwrap();
             sizes.push((name, bytes.len()));
@@ -48,7 +49,9 @@ impl RemainingObjects {
         });
         let Some(&newest) = all.last() else { return };
         let (name, bytes) = if world.below(3) == 0 { newest } else { world.pick(&all) };
-        let (store, text, how) = (&world.stores[side], name.to_string(), world.pick(&["lost", "emptied", "changed"]));
+        let store = &world.stores[side];
+        let text = name.to_string();
+        let how = world.pick(&["lost", "emptied", "changed"]);
         match how {
             "lost" => remove(store, &text).await,
             "emptied" => replace(store, &text, b"").await,
@@ -71,7 +74,8 @@ impl RemainingObjects {
 
     /// Whether a log object in one of these states has a record.
     pub(super) fn has_log(&self, lines: &[Timeline], moment: &Moment, states: &[State]) -> bool {
-        let (timeline, lsn) = (lines[moment.owner].id, moment.at.lsn);
+        let timeline = lines[moment.owner].id;
+        let lsn = moment.at.lsn;
         self.objects.iter().any(|(name, state)| match name {
             ObjectName::Wal(name) => {
                 name.timeline == timeline && (name.first..=name.last).contains(&lsn) && states.contains(state)

@@ -117,8 +117,8 @@ impl Cluster {
         let dir = format!("/node{}", env.rng.next_u64());
         env.fs.create_dir_all(Path::new(&dir)).unwrap();
         let tree = Tree::create(env.clone(), Path::new(&dir), &Options::tiny(), Position::default()).unwrap();
-        let (log, committed) = (MemoryLog::new(&History::new()), Watermark::default());
-        Self { line, time_us, clock_us, tree, log, committed, archiver: None }
+        let log = MemoryLog::new(&History::new());
+        Self { line, time_us, clock_us, tree, log, committed: Watermark::default(), archiver: None }
     }
 }
 
@@ -198,7 +198,8 @@ impl World {
     }
 
     fn note(&mut self, what: impl std::fmt::Display) {
-        let (end, minutes) = (self.line().log.end(), (self.now_us - START) / (60 * SECOND));
+        let end = self.line().log.end();
+        let minutes = (self.now_us - START) / (60 * SECOND);
         self.story.push(format!("minute {minutes}, timeline {}, after LSN {}: {what}", self.line().id, end.lsn));
     }
 
@@ -235,8 +236,11 @@ impl World {
         if self.last_write.is_empty() || self.below(4) > 0 {
             self.last_write = (0..=self.below(4) / 3).map(op).collect();
         }
-        let (before, mut batch) = (self.data(), Batch::new());
-        let (mut data, mut removed, mut deleted) = (before.clone(), Vec::new(), BTreeSet::new());
+        let before = self.data();
+        let mut batch = Batch::new();
+        let mut data = before.clone();
+        let mut removed = Vec::new();
+        let mut deleted = BTreeSet::new();
         for op in &self.last_write {
             match *op {
                 Op::Put(key, value) => {
@@ -264,7 +268,8 @@ impl World {
     }
 
     async fn archive(&mut self) {
-        let (writer, line) = (self.writer(), &mut self.lines[self.cluster.line]);
+        let writer = self.writer();
+        let line = &mut self.lines[self.cluster.line];
         let Cluster { log, committed, archiver, .. } = &mut self.cluster;
         let fork = line.first.checked_sub(1).map_or(Lsn::ZERO, |fork| line.moments[fork].at.lsn);
         log.set(&line.log.from(fork.0));
@@ -273,7 +278,8 @@ impl World {
             let epoch_start = line.moments.iter().rfind(|moment| moment.at.epoch < writer.epoch);
             let epoch_start = epoch_start.map(|moment| moment.at).filter(|at| at.lsn > fork);
             let options = ArchiverOptions { epoch_start, epoch_check: Duration::from_secs(5), ..options(400) };
-            let (repository, log) = (self.repositories[0].clone(), Arc::clone(log));
+            let repository = self.repositories[0].clone();
+            let log = Arc::clone(log);
             Archiver::new(repository, writer, log, committed.clone(), Watermark::default(), options)
         });
         drain(archiver).await.unwrap();
@@ -298,7 +304,8 @@ impl World {
     }
 
     async fn name_point(&mut self) {
-        let (name, base) = (self.pick(&POINTS), self.back_up().await);
+        let name = self.pick(&POINTS);
+        let base = self.back_up().await;
         if self.points.contains_key(name) {
             self.repositories[0].remove_restore_point(name).await.unwrap();
         }
@@ -334,7 +341,8 @@ impl World {
 
     /// Prunes one of the repositories, which must keep every moment in the window.
     async fn prune(&mut self) {
-        let (side, (policy, window_us)) = (self.below(2), self.pick(&[("1h", HOUR), ("3d, 2 daily", 3 * DAY)]));
+        let side = self.below(2);
+        let (policy, window_us) = self.pick(&[("1h", HOUR), ("3d, 2 daily", 3 * DAY)]);
         self.note(format!("prune of repository {side} to {policy}"));
         let before = RemainingObjects::read(&self.stores[side]).await;
         let own = Identity { cluster: CLUSTER, timeline: self.line().id };
@@ -342,7 +350,8 @@ impl World {
             Err(crate::Error::NoRepository(_)) => return,
             pruned => _ = pruned.unwrap(),
         }
-        let (after, line) = (RemainingObjects::read(&self.stores[side]).await, self.cluster.line);
+        let after = RemainingObjects::read(&self.stores[side]).await;
+        let line = self.cluster.line;
         for (index, moment) in self.line().moments.iter().enumerate() {
             let is_promised = moment.true_us >= self.now_us - window_us && before.suffice(&self.lines, line, index);
             let is_kept = after.suffice(&self.lines, line, index);
@@ -358,7 +367,8 @@ impl World {
         });
         let end: Position = log.end();
         // The order of the IDs says nothing.
-        let (id, parent) = (TimelineId(self.rng.next_u64() | 1), fork.map(|(parent, _)| parent));
+        let id = TimelineId(self.rng.next_u64() | 1);
+        let parent = fork.map(|(parent, _)| parent);
         self.lines.push(Timeline {
             id,
             parent,
@@ -419,7 +429,8 @@ impl World {
 
     /// The time of a cluster that is ahead never goes back, so it takes far longer than a history to correct that.
     async fn correct_time(&mut self) {
-        (self.cluster.clock_us, self.cluster.time_us) = (0, self.cluster.time_us.max(0));
+        self.cluster.clock_us = 0;
+        self.cluster.time_us = self.cluster.time_us.max(0);
         self.note("correction of the time");
         self.write();
         self.archive().await;
@@ -427,8 +438,8 @@ impl World {
     }
 
     async fn copy(&mut self) {
-        let ([from, to], scope) =
-            (&self.repositories, self.pick(&[CopyScope::All, CopyScope::All, CopyScope::Continue]));
+        let [from, to] = &self.repositories;
+        let scope = self.pick(&[CopyScope::All, CopyScope::All, CopyScope::Continue]);
         let copied = async {
             let copier = Copier::start(from, to, Some(self.line().id), scope, CopyProgress::default()).await?;
             copier.copy_log().await?;

@@ -69,7 +69,8 @@ struct World {
 
 impl World {
     async fn new(seed: u64) -> Self {
-        let (store, rng) = (FaultStore::new(seed), Arc::new(SeededRng::new(seed)));
+        let store = FaultStore::new(seed);
+        let rng = Arc::new(SeededRng::new(seed));
         let network = Network {
             store: Arc::clone(&store),
             time: PausedClock(Instant::now()),
@@ -118,7 +119,8 @@ impl World {
 
     /// Returns the records that a restore to the latest state gets.
     async fn read(&self, timeline: Option<TimelineId>) -> Result<(RestorePlan, History)> {
-        let (plan, access) = (plan(&self.direct, Target::Latest, timeline).await?, self.direct.access().await?);
+        let plan = plan(&self.direct, Target::Latest, timeline).await?;
+        let access = self.direct.access().await?;
         let mut history = self.ledger.lock().bases.get(&plan.base.id).cloned().unwrap_or_default();
         for slice in &plan.slices {
             fetch_object(&access, &slice.name).await?.each(|record| {
@@ -135,11 +137,13 @@ impl World {
         if keeps == ExpectedWrites::Target {
             history = history.cut(plan.slices.last()?.from.0);
         }
-        let (parent, lsn, timeline) =
-            (plan.landing_timeline, history.end().lsn, TimelineId(self.network.rng.next_u64()));
+        let parent = plan.landing_timeline;
+        let lsn = history.end().lsn;
+        let timeline = TimelineId(self.network.rng.next_u64());
         let history =
             history.timeline(plan.next_epoch.0, timeline, parent, first_lsn_of_timeline(lsn, plan.used_lsn).0);
-        let (began_us, forks) = (self.network.time.wall().0, vec![ForkPoint { parent, lsn, keeps }]);
+        let began_us = self.network.time.wall().0;
+        let forks = vec![ForkPoint { parent, lsn, keeps }];
         let lineage = WriterLineage { parent, began_us, closed_fence: plan.closed_fence, forks, ..Default::default() };
         self.disks.push(Disk { log: MemoryLog::new(&history), timeline, lineage, decision });
         Some(self.disks.len() - 1)
@@ -149,7 +153,8 @@ impl World {
         self.runs.retain(|run| !run.task.is_finished());
         // Most of what matters happens to the owner.
         let owner = self.started.get(&self.owner().await.fence.process.0).copied().unwrap_or(0);
-        let (run, disk) = (self.below(self.runs.len()), [owner, owner, self.below(self.disks.len())][self.below(3)]);
+        let run = self.below(self.runs.len());
+        let disk = [owner, owner, self.below(self.disks.len())][self.below(3)];
         let new = match (self.below(16), self.runs.get(run)) {
             (0 | 1, _) | (_, None) => return self.start(disk),
             (2 | 3, _) => {
@@ -183,7 +188,8 @@ impl World {
 
     /// Checks that each confirmed write is restored, or reported, or was dropped on purpose.
     async fn check_writes(&self) -> Checked {
-        let (owner, mut missing) = (self.owner().await, self.ledger.lock().confirmed.clone());
+        let owner = self.owner().await;
+        let mut missing = self.ledger.lock().confirmed.clone();
         let is_rollback = |t| {
             self.disks
                 .iter()

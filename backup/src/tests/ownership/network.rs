@@ -72,7 +72,8 @@ impl std::fmt::Display for Network {
 #[async_trait]
 impl ObjectStore for Network {
     async fn put_opts(&self, at: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let (this, at) = (self.clone(), at.clone());
+        let this = self.clone();
+        let at = at.clone();
         // The races that matter are those between the objects which stay.
         let odds = if at.as_ref().starts_with("probe") { 1 } else { 24 };
         tokio::spawn(async move { this.send(odds, this.store.put_opts(&at, payload, options)).await }).await.unwrap()
@@ -91,7 +92,8 @@ impl ObjectStore for Network {
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (this, prefix) = (self.clone(), prefix.cloned());
+        let this = self.clone();
+        let prefix = prefix.cloned();
         let page =
             async move { this.send(1, async { this.store.list(prefix.as_ref()).try_collect::<Vec<_>>().await }).await };
         page.into_stream().map_ok(|names| stream::iter(names).map(Ok)).try_flatten().boxed()

@@ -87,10 +87,22 @@ impl Process {
             is_embedded: true,
             is_client_write: |record| record.body.ends_with(b"client"),
         };
-        let (id, repository) = (network.rng.next_u64().into(), connect(&network, Arc::new(network.clone())));
+        let id = network.rng.next_u64().into();
+        let repository = connect(&network, Arc::new(network.clone()));
         repository.expect_existing();
-        let (committed, closing) = (Watermark::new(lsn), CancellationToken::new());
-        Self { id, disk, writer, epoch_start, network, repository, ledger, committed, interval, closing }
+        let committed = Watermark::new(lsn);
+        Self {
+            id,
+            disk,
+            writer,
+            epoch_start,
+            network,
+            repository,
+            ledger,
+            committed,
+            interval,
+            closing: CancellationToken::new(),
+        }
     }
 
     fn append(&self, key: &str, value: &str) {
@@ -110,7 +122,8 @@ impl Process {
     }
 
     pub(super) fn tell(&self, what: impl std::fmt::Display) {
-        let (now, WriterId { timeline, epoch, .. }) = (self.network.time.monotonic(), self.writer.id);
+        let now = self.network.time.monotonic();
+        let WriterId { timeline, epoch, .. } = self.writer.id;
         self.ledger
             .lock()
             .story
@@ -130,7 +143,8 @@ impl Process {
     }
 
     async fn work(&self) {
-        let (mut claimant, mut told) = (Claimant::new(self.repository.clone(), self.id), None);
+        let mut claimant = Claimant::new(self.repository.clone(), self.id);
+        let mut told = None;
         while !self.closing.is_cancelled() {
             let verdict = claimant.claim(&self.writer).await.ok();
             if verdict.is_some() && std::mem::replace(&mut told, verdict.clone()) != verdict {
@@ -152,7 +166,8 @@ impl Process {
     }
 
     async fn own(&self, fence: &Arc<Fence>) -> Result<()> {
-        let (archived, log) = (Watermark::default(), Arc::clone(&self.writer.log));
+        let archived = Watermark::default();
+        let log = Arc::clone(&self.writer.log);
         let options = ArchiverOptions {
             interval: self.interval,
             epoch_start: Some(self.epoch_start),

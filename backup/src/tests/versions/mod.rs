@@ -45,7 +45,8 @@ impl World {
     /// Deletes, overwrites and adds objects, in an order that may be that of their names.
     async fn ruin(&mut self) {
         let mut all = names(&self.store.current, "").await;
-        let (kinds, percent) = (1 + self.below(2) * 3, [20, 60, 100][self.below(3)]);
+        let kinds = 1 + self.below(2) * 3;
+        let percent = [20, 60, 100][self.below(3)];
         match self.below(3) {
             0 => all.reverse(),
             1 => all.sort_by_cached_key(|_| self.rng.next_u64()),
@@ -138,8 +139,8 @@ impl World {
         let lost_end = plan_with_versions(&self.open(), Target::Latest, None, None).await.unwrap().lost_end;
         ensure(lost_end.is_none(), || format!("prunes and merges look like an accident: {lost_end:?}"))?;
         self.ruin().await;
-        let (changes, copies) =
-            (self.store.changes.load(Ordering::Relaxed), std::mem::take(&mut *self.store.copies.lock()));
+        let changes = self.store.changes.load(Ordering::Relaxed);
+        let copies = std::mem::take(&mut *self.store.copies.lock());
         let at = |time: CommitTs| move |what| format!("{what}\nas of {} s", time.0 / 1_000_000);
         let mut restored = Vec::new();
         for copy in &copies {
@@ -202,7 +203,8 @@ fn play(seed: u64, tally: &mut Tally) -> Checked {
 
 #[test]
 fn a_repository_can_be_restored_as_of_each_second() {
-    let (mut tally, mut histories) = (Tally::default(), 0);
+    let mut tally = Tally::default();
+    let mut histories = 0;
     for seed in seeds::chosen(0..HISTORIES) {
         println!("MAINSTAY_SEED={seed}");
         play(seed, &mut tally).unwrap_or_else(|story| panic!("{story}"));

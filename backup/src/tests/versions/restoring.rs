@@ -89,7 +89,8 @@ async fn a_time_after_the_log_lost_its_end_is_refused_with_a_better_one() {
     let began = world.store.pass(1).await;
     let last = names(&world.store.current, "wal").await.pop().unwrap();
     delete(&world, [&last]).await;
-    let (late, end) = (world.open_at(world.store.pass(500).await).await, range_of(&last).start() - 1);
+    let late = world.open_at(world.store.pass(500).await).await;
+    let end = range_of(&last).start() - 1;
     let store = FaultStore::new(1);
     let target = Repository::in_store(store, "memory://copy", Env::real(), RetryPolicy::default(), None);
     for refused in [
@@ -176,7 +177,8 @@ async fn nothing_that_would_write_or_outlast_the_command_accepts_an_earlier_time
     let world = archived(1).await;
     let past = world.open_at(world.store.pass(1).await).await;
     let changes = world.store.changes.load(Ordering::Relaxed);
-    let (plan, dir) = (plan(&past, Target::Latest, None).await.unwrap(), tempfile::tempdir().unwrap());
+    let plan = plan(&past, Target::Latest, None).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let instant = RestoreOptions { instant: true, ..RestoreOptions::default() };
     assert!(matches!(execute(&past, &plan, dir.path(), &instant).await, Err(Error::Option { .. })));
     assert!(matches!(copy(&past, &world.open()).await, Err(Error::NoCopy { .. })));

@@ -143,7 +143,9 @@ impl VersionApi for VersionedStore {
             return Err(unavailable());
         }
         let mut left = if self.is_rough { 1 + self.rng.below(3) as usize } else { LIST_PAGE };
-        let (mut page, mut last, all) = (VersionPage::default(), after.clone(), self.versions.lock());
+        let mut page = VersionPage::default();
+        let mut last = after.clone();
+        let all = self.versions.lock();
         let from = after.as_ref().map_or(prefix, |(name, _)| name.max(prefix));
         for (name, versions) in all.range(from.clone()..).take_while(|(name, _)| name.starts_with(prefix)) {
             let directory =

@@ -122,7 +122,8 @@ impl World {
     }
 
     pub(super) fn write(&mut self) {
-        let (key, epoch) = (format!("write {:03}", self.sent.len()), self.history.end().epoch.0);
+        let key = format!("write {:03}", self.sent.len());
+        let epoch = self.history.end().epoch.0;
         self.append(|history| history.write(epoch, |batch| _ = batch.put(key.as_bytes(), b"value").unwrap()));
         self.sent.insert(key, self.store.now());
     }
@@ -139,7 +140,9 @@ impl World {
 
     /// Starts a primary in the epoch of the last record, which fences the owner.
     async fn start(&mut self, epoch_start: Option<Position>) {
-        let (repository, log, id) = (self.open(), MemoryLog::new(&self.history), self.writer());
+        let repository = self.open();
+        let log = MemoryLog::new(&self.history);
+        let id = self.writer();
         let writer = WriterInfo {
             id,
             role: WriterRole::Primary,
@@ -171,11 +174,13 @@ impl World {
     /// Loses all nodes, and restores the latest state.
     pub(super) async fn take_over(&mut self) {
         let plan = plan(&self.open(), Target::Latest, None).await.unwrap();
-        let (parent, lsn) = (plan.landing_timeline, plan.landing_lsn);
+        let parent = plan.landing_timeline;
+        let lsn = plan.landing_lsn;
         // The order of the IDs says nothing.
         let timeline = TimelineId(self.rng.next_u64() | 1);
         self.note(format!("timeline {timeline} takes over"));
-        (self.timeline, self.history) = (timeline, self.history.cut(lsn.0));
+        self.timeline = timeline;
+        self.history = self.history.cut(lsn.0);
         let first = first_lsn_of_timeline(lsn, plan.used_lsn).0;
         self.append(|history| history.timeline(plan.next_epoch.0, timeline, parent, first));
         let forks = vec![ForkPoint { parent, lsn, keeps: ExpectedWrites::All }];
@@ -186,7 +191,8 @@ impl World {
     pub(super) async fn back_up(&mut self) {
         self.note("base backup");
         let dir = format!("/base{}", self.story.len());
-        let (data, checkpoint) = (Path::new(&dir).join("data"), Path::new(&dir).join("checkpoint"));
+        let data = Path::new(&dir).join("data");
+        let checkpoint = Path::new(&dir).join("checkpoint");
         self.env.fs.create_dir_all(&data).unwrap();
         let tree = Tree::create(self.env.clone(), &data, &Options::tiny(), Position::default()).unwrap();
         self.history.each_record(Lsn(1), Lsn::MAX, |record| tree.apply(record).unwrap());
@@ -217,7 +223,8 @@ impl World {
     }
 
     async fn change_key(&mut self) {
-        let (old, new) = (self.open(), Key::generate().unwrap());
+        let old = self.open();
+        let new = Key::generate().unwrap();
         if old.is_encrypted() {
             self.note("change of the key");
             self.keys.push((self.store.now(), Some(new.clone())));

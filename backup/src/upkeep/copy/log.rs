@@ -35,7 +35,8 @@ impl Packer {
             if !(slice.from..=slice.to).contains(&record.header.lsn) {
                 return Ok(());
             }
-            let (timeline, after) = (slice.name.timeline, before.lsn);
+            let timeline = slice.name.timeline;
+            let after = before.lsn;
             let diverged = |what: String| Error::Diverged { timeline, after, what };
             // A history is identified by its hash [I14].
             if self.next.is_none() && self.after.ts.0 > 0 && before.chain != self.after.chain {
@@ -113,7 +114,8 @@ impl Copier {
 
     /// Adds an object to the copy's log.
     async fn append(&self, doc: &TimelineDoc, archive: &TimelineArchive, object: WalObjectBuilder) -> Result<()> {
-        let (timeline, epoch) = (doc.timeline, object.end().epoch);
+        let timeline = doc.timeline;
+        let epoch = object.end().epoch;
         let writer = writer(doc, epoch);
         let (header, bytes) = blocking(move || object.finish(&writer).map_err(|e| Error::Task(e.to_string()))).await?;
         // As for the archiver: an object must not count if the repository has disappeared before or during its upload.

@@ -48,7 +48,9 @@ impl Sample {
     /// Chooses objects at random, until their sizes add up to the share.
     fn choose(&self, mut objects: Vec<(ObjectName, u64)>) -> HashSet<ObjectName> {
         let total: u64 = objects.iter().map(|(_, bytes)| bytes).sum();
-        let (budget, mut chosen, mut used) = (total as f64 * self.share, HashSet::new(), 0);
+        let budget = total as f64 * self.share;
+        let mut chosen = HashSet::new();
+        let mut used = 0;
         objects.sort_by_cached_key(|(name, _)| self.rank(name));
         for (name, bytes) in objects {
             if (used + bytes) as f64 <= budget || chosen.is_empty() && self.share > 0.0 {

@@ -424,7 +424,8 @@ impl Disk {
         self.generation += 1;
         self.power_is_off = false;
         self.locks.clear();
-        (self.kept, self.reserve) = (Vec::new(), false);
+        self.kept = Vec::new();
+        self.reserve = false;
         for inode in self.files.values_mut() {
             inode.handles = 0;
         }

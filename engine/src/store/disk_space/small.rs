@@ -134,7 +134,8 @@ impl Store {
 
     /// Gives up all history, and helps to free its space until `is_enough`. The background threads do the rest.
     fn give_up_history(&self, is_enough: impl Fn() -> Result<bool>) -> Result<()> {
-        let (applied, mut pauses) = (self.tree.applied().lsn, 0);
+        let applied = self.tree.applied().lsn;
+        let mut pauses = 0;
         // If another program has filled the disk, this makes room for the flush.
         self.log.discard_prepared()?;
         self.drop_history(applied);

@@ -146,7 +146,8 @@ impl MergeJob {
         while let Some((_, mut end)) = inputs.first().map(span) {
             let mut together = 1;
             while let Some((_, last)) = inputs.get(together).map(span).filter(|(first, _)| *first <= end) {
-                (together, end) = (together + 1, end.max(last));
+                together = together + 1;
+                end = end.max(last);
             }
             let times = inputs.drain(..together).map(|t| t.times()).collect::<Result<Vec<_>>>()?;
             let mut above: Vec<_> = times.iter().map(|t| t.iter().filter(|(l, _)| *l > self.floor.0)).collect();

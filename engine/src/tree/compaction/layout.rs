@@ -216,7 +216,8 @@ impl LevelTargets {
         };
         set(last, size.max(base_bytes));
         while base > 1 && size > base_bytes {
-            (base, size) = (base - 1, size / FANOUT);
+            base = base - 1;
+            size = size / FANOUT;
             set(base, size);
         }
         // After the tree shrank, there can be data above the base level. Level 0 must not pass it.

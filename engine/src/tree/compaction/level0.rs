@@ -77,7 +77,8 @@ pub(super) fn pick_within(layout: &LevelLayout, options: &PickerOptions, at_leas
     (0..flushes.len().min(FLUSHES_MAX)).find_map(|first| {
         let mut bytes = 0;
         let is_similar = |flush: &&&[TableSummary]| {
-            let (newer, own) = (bytes, flush.iter().map(|t| t.bytes).sum::<u64>());
+            let newer = bytes;
+            let own = flush.iter().map(|t| t.bytes).sum::<u64>();
             bytes += own;
             (newer == 0 || own <= newer * TIER_RATIO) && !flush.iter().any(|t| options.avoids(t))
         };

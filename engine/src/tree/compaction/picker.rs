@@ -273,7 +273,8 @@ fn with_covered_tables<'a>(
     if old.len() < new.len().max(1) {
         return None;
     }
-    let (mut tables, mut ids) = (vec![table], BTreeSet::from([table.id]));
+    let mut tables = vec![table];
+    let mut ids = BTreeSet::from([table.id]);
     for (other_level, other) in old.iter().flat_map(|range| layout.touched_by(range)) {
         if other_level != level || options.avoids(other) {
             return None;

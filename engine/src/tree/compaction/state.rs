@@ -95,7 +95,9 @@ impl CompactionState {
         self.reserved = false;
         let written = vec![0; parts.len()];
         parts.iter_mut().for_each(|part| part.reservation = tree.space.get().map(CompactionReservation::new));
-        let (number, job, waiting) = (self.started, Arc::new(job), parts.into());
+        let number = self.started;
+        let job = Arc::new(job);
+        let waiting = parts.into();
         self.running = Some(ActiveCompaction { number, job, waiting, merged: Vec::new(), written, rewrite_bytes });
     }
 

@@ -169,8 +169,9 @@ impl Tree {
         let is_local = version.all_tables().all(|t| t.is_local());
         let unsampled = version.tables().filter(|_| is_local).map(|t| t.id()).collect();
         state.took = Duration::ZERO;
-        let (flushed, worthwhile) = (version.flushed.lsn, Vec::new());
-        state.sweep = Some(Sweep { inputs, drops, flushed, unsampled, worthwhile, gain: 0, stage: Stage::Sampling });
+        let flushed = version.flushed.lsn;
+        state.sweep =
+            Some(Sweep { inputs, drops, flushed, unsampled, worthwhile: Vec::new(), gain: 0, stage: Stage::Sampling });
         Ok(SweepStep::Worked)
     }
 
@@ -253,8 +254,10 @@ impl Tree {
     /// Estimates how many bytes a sweep frees if all history is given up: in history tables, and in the main tables.
     /// It stops when it has found `enough`.
     pub(crate) fn history_bytes(&self, enough: u64) -> Result<(u64, u64)> {
-        let (applied, version) = (self.applied(), self.version());
-        let (history, mut bytes): (u64, u64) = (version.history.iter().map(|t| t.bytes()).sum(), 0);
+        let applied = self.applied();
+        let version = self.version();
+        let history: u64 = version.history.iter().map(|t| t.bytes()).sum();
+        let mut bytes: u64 = 0;
         for table in version.tables() {
             if history + bytes >= enough {
                 break;
@@ -281,7 +284,8 @@ impl Tree {
         let others = OtherTables::of_merge(version, level, |t| t.id() == table.id());
         let filter = VersionFilter::new(Arc::clone(&version.ranges), floor, others);
         let mut filter = filter.with_above(Some(Arc::new(version.above(table.id()))));
-        let (mut all, mut useless) = (0_u64, 0_u64);
+        let mut all = 0_u64;
+        let mut useless = 0_u64;
         table.sample_entries(SAMPLES, |entry| {
             let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
             all += bytes;

@@ -219,7 +219,8 @@ fn useless_tables_are_deleted_without_being_read() {
 fn a_covered_table_is_deleted_only_if_its_own_range_deletes_are_not_needed() {
     let at = |own_start: u8, newer_start: u8| {
         let range = |start: u8, end: u8, lsn| RangeDelete { start: vec![start], end: vec![end], lsn: Lsn(lsn) };
-        let (own, newer) = (range(own_start, 10, 20), range(newer_start, 16, 30));
+        let own = range(own_start, 10, 20);
+        let newer = range(newer_start, 16, 30);
         let last = vec![table(11, 1, 5, 10), TableSummary { ranges: [own.clone()].into(), ..table(20, 10, 15, 10) }];
         let s = LevelLayout { ranges: Arc::new(FlushedRangeDeletes::of(&[own, newer])), ..layout(vec![], last) };
         pick(&s, &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..options() }) == Some(Plan::Delete(vec![20]))
@@ -373,7 +374,11 @@ fn any_level0() -> impl Strategy<Value = Vec<TableSummary>> {
 fn any_layout() -> impl Strategy<Value = LevelLayout> {
     (any_level0(), sorted(100), sorted(200), sorted(300), sorted(400)).prop_map(|(l0, a, b, c, d)| {
         let mut s = LevelLayout::default();
-        (s.levels[0], s.levels[3], s.levels[4], s.levels[5], s.levels[6]) = (l0, a, b, c, d);
+        s.levels[0] = l0;
+        s.levels[3] = a;
+        s.levels[4] = b;
+        s.levels[5] = c;
+        s.levels[6] = d;
         s
     })
 }

@@ -80,7 +80,8 @@ impl Arena {
     pub(super) fn reuse_first_chunk(&mut self) {
         debug_assert!(self.chunks.is_empty());
         if let Some(chunk) = self.pool.take() {
-            (self.bytes, self.open) = (chunk.capacity(), Some(0));
+            self.bytes = chunk.capacity();
+            self.open = Some(0);
             self.chunks.push(chunk);
         }
     }

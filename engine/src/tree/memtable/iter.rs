@@ -156,7 +156,8 @@ impl MemtableCursor {
     pub(crate) fn advance(&mut self, skipped: &mut u64) -> Result<bool> {
         while self.next >= self.chunk.entries.len() {
             self.chunk.unload();
-            (self.next, self.chunk.large_bytes) = (0, 0);
+            self.next = 0;
+            self.chunk.large_bytes = 0;
             self.chunk.bytes.clear();
             self.chunk.entries.clear();
             if self.done {
@@ -177,7 +178,8 @@ impl MemtableCursor {
             self.next += 1;
         }
         if self.next >= self.chunk.entries.len() {
-            (self.last, self.items) = (Some((to.to_vec(), Lsn::MAX)), FIRST_ITEMS);
+            self.last = Some((to.to_vec(), Lsn::MAX));
+            self.items = FIRST_ITEMS;
             self.done |= to.is_empty();
         }
     }
@@ -185,7 +187,8 @@ impl MemtableCursor {
     /// Copies the next chunk. Returns the number of entries that it has visited and not copied.
     fn fill(&mut self) -> u64 {
         let inner = self.memtable.read();
-        let (reverse, lsn) = (self.reverse, self.lsn);
+        let reverse = self.reverse;
+        let lsn = self.lsn;
         self.max_lsn = inner.end.map_or(Lsn::ZERO, |end| end.lsn);
         let walk_from = |from: Option<SearchKey<'_>>| {
             inner.trees.walk(&inner.arena, from.as_ref(), reverse).map(|addr| inner.arena.entry(addr)).peekable()

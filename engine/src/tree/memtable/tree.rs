@@ -120,7 +120,8 @@ impl BTree {
         let mut slots = NodeSlots::new(self.shared.len());
         slots.insert(0, arena.entry(split.separator).key, split.separator);
         let mut children = [NO_LEAF; SLOTS + 1];
-        (children[0], children[1]) = (self.root, split.right);
+        children[0] = self.root;
+        children[1] = split.right;
         self.root = self.inners.push(Inner { slots, children });
         self.height += 1;
     }
@@ -329,7 +330,8 @@ impl Iterator for BTreeIter<'_> {
                     self.slot += 1;
                     return Some(leaf.slots.addr(self.slot - 1));
                 }
-                (self.leaf, self.slot) = (leaf.after, 0);
+                self.leaf = leaf.after;
+                self.slot = 0;
             }
         }
         None

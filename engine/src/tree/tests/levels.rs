@@ -502,7 +502,8 @@ fn a_flush_does_not_index_all_range_deletes_again() {
     (0..21_000).step_by(500).for_each(|n| _ = put(&mut head, &tree, &numbered(n), "v"));
     flush(&tree);
     let mut delete = |keys: std::ops::Range<u64>| {
-        let (mut b, before) = (Batch::new(), INSERTS.get());
+        let mut b = Batch::new();
+        let before = INSERTS.get();
         keys.for_each(|n| _ = b.delete_range(numbered(n).as_bytes(), numbered(n + 1).as_bytes()).unwrap());
         apply(&tree, &head.batch(1, &b));
         flush(&tree);

@@ -37,7 +37,8 @@ fn stored_by_key(view: &View) -> BTreeMap<Vec<u8>, f64> {
 
 /// Compares the children of some prefixes with all stored entries, and with the model.
 pub(super) fn check(view: &View, model: &Model, what: &str) {
-    let (stored, live) = (stored_by_key(view), model.at(view.lsn()));
+    let stored = stored_by_key(view);
+    let live = model.at(view.lsn());
     for (prefix, separator) in [("", "1"), ("", ""), ("2", "2"), ("", "33"), ("40", "/"), ("7", "/")] {
         let child = |key: &[u8]| {
             let at =
@@ -50,7 +51,8 @@ pub(super) fn check(view: &View, model: &Model, what: &str) {
         }
         for (key, _, envelope) in live.iter().filter(|(key, ..)| key.starts_with(prefix.as_bytes())) {
             let (_, keys, bytes) = want.get_mut(&child(key).unwrap()).unwrap();
-            (*keys, *bytes) = (*keys + 1, *bytes + (key.len() + Value::decode(envelope).unwrap().data.len()) as u64);
+            *keys = *keys + 1;
+            *bytes = *bytes + (key.len() + Value::decode(envelope).unwrap().data.len()) as u64;
         }
         let usage = view.usage(UsageQuery::new(prefix.as_bytes(), separator.as_bytes(), 100), &|| false).unwrap();
         let what = format!("{what}: {prefix:?} by {separator:?}: {usage:?}");
@@ -75,13 +77,14 @@ pub(super) fn check(view: &View, model: &Model, what: &str) {
 #[test]
 fn what_was_not_read_in_time_is_not_reported_as_empty() {
     let dir = tempfile::tempdir().unwrap();
-    let (tree, mut head) =
-        (Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap(), RecordGenerator::default());
+    let tree = Tree::create(env(1), dir.path(), &Options::tiny(), Position::default()).unwrap();
+    let mut head = RecordGenerator::default();
     ["a/1", "b/1"].iter().for_each(|key| _ = put(&mut head, &tree, key, "flushed"));
     tree.flush_all().unwrap();
     ["c/1", "d"].iter().for_each(|key| _ = put(&mut head, &tree, key, "in memory"));
     let usage = |is_late| tree.view().usage(UsageQuery::new(b"", b"/", 10), &|| is_late).unwrap();
-    let (late, whole) = (usage(true), usage(false));
+    let late = usage(true);
+    let whole = usage(false);
     assert!(
         !late.is_complete && late.children.len() == 2 && !late.children.iter().any(|child| child.is_counted),
         "{late:?}"

@@ -104,7 +104,8 @@ impl View {
             let counted = ReadBudget::with_disk(share).run(|| self.count_live(prefix, is_late));
             left -= counted.unwrap_or(Ok(share))?.min(share);
         }
-        let (children, total) = (&usage.children, &mut usage.total);
+        let children = &usage.children;
+        let total = &mut usage.total;
         let listed = |figure: fn(&ChildUsage) -> u64| children.iter().map(figure).sum::<u64>();
         if usage.is_complete && usage.unlisted == 0 {
             total.is_counted = children.iter().all(|child| child.is_counted);

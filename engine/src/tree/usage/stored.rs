@@ -110,7 +110,8 @@ impl UsageSearch<'_> {
     }
 
     fn add_memtable(&mut self, mut cursor: MemtableCursor) -> Result<()> {
-        let (mut name, mut bytes) = (Vec::new(), 0);
+        let mut name = Vec::new();
+        let mut bytes = 0;
         while cursor.advance(&mut 0)?
             && let Some(entry) = cursor.entry()
             && let Some(child) = self.child_of(entry.key)
@@ -182,8 +183,8 @@ impl UsageSearch<'_> {
         // The children in the block with their uncompressed bytes. `None` stands for keys outside of the prefix.
         let mut parts = Vec::<(Option<Vec<u8>>, u64)>::new();
         blocks.read(block, |entry| {
-            let (child, bytes) =
-                (self.child_of(entry.key), (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64);
+            let child = self.child_of(entry.key);
+            let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
             match parts.last_mut().filter(|(last, _)| last.as_deref() == child) {
                 Some((_, sum)) => *sum += bytes,
                 None => parts.push((child.map(<[u8]>::to_vec), bytes)),
@@ -191,7 +192,8 @@ impl UsageSearch<'_> {
             Ok(())
         })?;
         large_reads::release();
-        let (stored, raw) = (blocks.bytes(block..block + 1), parts.iter().map(|(_, bytes)| bytes).sum::<u64>());
+        let stored = blocks.bytes(block..block + 1);
+        let raw = parts.iter().map(|(_, bytes)| bytes).sum::<u64>();
         self.bytes_left = self.bytes_left.saturating_sub(raw.max(stored) + BLOCK_OVERHEAD);
         let mut before = 0;
         for (name, bytes) in &parts {

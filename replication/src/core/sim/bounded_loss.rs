@@ -73,7 +73,8 @@ impl EarlyAckLedger {
             lost.entry(a.by).or_default().push(*a);
         }
         for (by, lost) in lost {
-            let (first, last) = (lost[0], lost[lost.len() - 1]);
+            let first = lost[0];
+            let last = lost[lost.len() - 1];
             let time = last.at - self.written[&first.record.id];
             let is_allowed = match first.bound {
                 Some((MaxLag::Time(bound), true)) => time <= bound,
@@ -172,7 +173,8 @@ fn lag(w: &mut World, time: Duration) -> Result<bool, String> {
 
 /// Ends the primary and the lag. Returns whether another epoch commits writes, and how long that took.
 fn fail_over(w: &mut World, first: usize) -> Result<Option<Duration>, String> {
-    let (began, epoch) = (w.now, w.ledger.last_epoch());
+    let began = w.now;
+    let epoch = w.ledger.last_epoch();
     w.crash(first);
     w.nodes.iter_mut().for_each(|n| n.disk.stream_gap = Duration::ZERO);
     let took = w.run(ms(4000), |w| w.ledger.last_epoch() > epoch)?.then_some(w.now - began);

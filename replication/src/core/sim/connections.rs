@@ -52,6 +52,7 @@ fn probes_add_at_most_a_twentieth_to_the_heartbeats() {
             .filter(|(_, effect)| matches!(effect, Effect::Send { envelope, .. } if is_one(&envelope.message)))
             .count()
     };
-    let (probes, heartbeats) = (count(|m| *m == Message::Probe), count(|m| matches!(m, Message::Heartbeat { .. })));
+    let probes = count(|m| *m == Message::Probe);
+    let heartbeats = count(|m| matches!(m, Message::Heartbeat { .. }));
     assert!((1..=heartbeats / 20).contains(&probes), "{probes} probes, {heartbeats} heartbeats");
 }

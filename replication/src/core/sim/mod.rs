@@ -28,7 +28,9 @@ const FAILED: &[u64] =
 #[test]
 fn clusters_lose_nothing_and_recover() {
     let new = seeds::random(15).take(if cfg!(feature = "slow-tests") { 300 } else { 50 });
-    let (mut total, mut stuck, mut runs) = (RunStats::default(), 0, 0);
+    let mut total = RunStats::default();
+    let mut stuck = 0;
+    let mut runs = 0;
     for seed in seeds::chosen(FAILED.iter().copied().chain(new)) {
         let outcome = seeds::passed(seed, run(seed, &ANYTHING, None));
         total.acknowledged += outcome.acknowledged;

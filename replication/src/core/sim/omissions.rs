@@ -156,7 +156,8 @@ fn an_acknowledgement_from_before_a_restart_does_not_count() {
         let late = Event::Ack { disk: disk.promise.disk, stream: starts, epoch, durable: Lsn(durable as u64) };
         lose_log(&mut w, second);
         // It gets back what was committed, and then no more for a while.
-        (w.batch, w.nodes[second].disk.stream_gap) = (Some(committed), ms(200));
+        w.batch = Some(committed);
+        w.nodes[second].disk.stream_gap = ms(200);
         w.start(second);
         assert!(w.run(ms(150), |w| w.core(second).is_some_and(Core::can_vouch))?);
         w.event(first, late);

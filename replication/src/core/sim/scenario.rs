@@ -409,7 +409,9 @@ pub(super) fn lose_log(w: &mut World, i: usize) {
     let disk = &mut w.nodes[i].disk;
     let end = mainstay_engine::Lsn(disk.records().len() as u64);
     disk.promise.catch_up_to = disk.promise.catch_up_to.max(end);
-    (disk.log, disk.synced, disk.commit) = (None, 0, 0);
+    disk.log = None;
+    disk.synced = 0;
+    disk.commit = 0;
 }
 
 /// Gives a node another address, and changes it in the settings of all nodes.
@@ -482,13 +484,17 @@ fn introduce_moved_nodes(w: &mut World, i: usize) {
 /// Ends all faults. Returns whether lost disks keep every node from leading.
 fn heal(w: &mut World) -> Result<bool, String> {
     w.trace(0, || "FAULTS END".into());
-    (w.is_healing, w.crashes_at_start) = (true, 0);
-    (w.network.loss, w.network.delay) = (0, ms(1));
+    w.is_healing = true;
+    w.crashes_at_start = 0;
+    w.network.loss = 0;
+    w.network.delay = ms(1);
     w.network.cuts.clear();
     for i in 0..w.nodes.len() {
         let disk = &mut w.nodes[i].disk;
-        (disk.slow, disk.stream_gap) = (Duration::ZERO, Duration::ZERO);
-        (disk.stuck_until, disk.full_until) = (Duration::ZERO, Duration::ZERO);
+        disk.slow = Duration::ZERO;
+        disk.stream_gap = Duration::ZERO;
+        disk.stuck_until = Duration::ZERO;
+        disk.full_until = Duration::ZERO;
         // An empty node knows only the addresses that it was started with. If the others have moved, an operator corrects them.
         if w.core(i).is_some_and(|core| core.configuration().is_none()) {
             w.crash(i);

@@ -62,7 +62,8 @@ impl Script {
             policy: Policy::default(),
             seed: n,
         };
-        let (disk, clock) = (empty_disk(10 + n), (Duration::ZERO, 1.0));
+        let disk = empty_disk(10 + n);
+        let clock = (Duration::ZERO, 1.0);
         self.w.nodes.push(SimNode { start, disk, clock, reads: NEWEST_FORMAT, life: 0, process: None });
     }
 
@@ -115,8 +116,11 @@ impl Script {
             }
             ["save-log", node] => self.saved_log = w.nodes[index(node)].disk.records().to_vec(),
             ["set-back", node] => {
-                let (disk, len) = (&mut w.nodes[index(node)].disk, self.saved_log.len());
-                (disk.log, disk.synced, disk.commit) = (Some(self.saved_log.clone()), len, len);
+                let disk = &mut w.nodes[index(node)].disk;
+                let len = self.saved_log.len();
+                disk.log = Some(self.saved_log.clone());
+                disk.synced = len;
+                disk.commit = len;
             }
             ["tell", node, ref what @ ..] => {
                 let event = event(what);

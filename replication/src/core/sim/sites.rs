@@ -17,7 +17,9 @@ pub(super) fn in_zones(w: &mut World, layout: &str, mode: Mode, min_in_sync: u8,
     for (i, zone) in layout.to_lowercase().chars().enumerate() {
         w.crash(i);
         let start = &mut w.nodes[i].start;
-        (start.zone, start.min_in_sync, start.degrade_after) = (zone.into(), min_in_sync, degrade_after);
+        start.zone = zone.into();
+        start.min_in_sync = min_in_sync;
+        start.degrade_after = degrade_after;
         w.nodes[i].reads = 2;
         w.start(i);
     }
@@ -119,7 +121,9 @@ fn a_stall_before_a_loss_costs_nothing_only_with_the_wait() {
 type Case = (&'static str, u8, fn(&mut World));
 
 fn add_spare(w: &mut World, zone: &str) {
-    (w.nodes[3].start.part, w.nodes[3].start.zone, w.nodes[3].reads) = (Part::Spare, zone.into(), 2);
+    w.nodes[3].start.part = Part::Spare;
+    w.nodes[3].start.zone = zone.into();
+    w.nodes[3].reads = 2;
     w.start(3);
     w.event(0, Event::Change(ConfigurationChange::SpareAfter(ms(2000))));
     wait(w, ms(2000));

@@ -214,7 +214,8 @@ fn a_replacement_never_leaves_fewer_copies() {
         w.nodes[SPARE].disk.stream_gap = gap;
         wait(&mut w, ms(1000));
         let committed = w.ledger.acknowledged();
-        let (old, new) = (w.nodes[other].start.node, w.nodes[SPARE].start.node);
+        let old = w.nodes[other].start.node;
+        let new = w.nodes[SPARE].start.node;
         w.event(first, Event::Change(ConfigurationChange::Replace { old, new }));
         wait(&mut w, ms(100));
         let has_copy = |i: &usize| part(&w, *i) == Some(Part::Voter) && w.nodes[*i].disk.synced >= committed;
@@ -316,7 +317,8 @@ fn a_removed_node_rejoins_only_at_its_next_start() {
 #[test]
 fn a_node_joins_again_if_a_failover_has_undone_its_join() {
     let mut w = cluster_without(None, 1, (3, 0), Mode::Quorum);
-    let (first, new) = (primary(&w), 3);
+    let first = primary(&w);
+    let new = 3;
     let others = (0..3).filter(|i| *i != first);
     w.start(new);
     w.network.cuts.extend(others.clone().flat_map(|i| [(first, i), (i, first)]));

@@ -15,7 +15,8 @@ fn cluster(seed: u64, nodes: (u64, u64), mode: Mode) -> World {
 pub(super) fn cluster_without(rule: Option<OmittedRule>, seed: u64, nodes: (u64, u64), mode: Mode) -> World {
     const NO_FAULTS: &[(u64, Fault)] = &[];
     let mut w = World::new(seed, rule);
-    (w.sync_time, w.network.delay) = (Duration::ZERO, Duration::from_micros(200));
+    w.sync_time = Duration::ZERO;
+    w.network.delay = Duration::from_micros(200);
     create(
         &mut w,
         &FaultMix { nodes: Some(nodes), mode: Some(mode), faults: NO_FAULTS, gap: ms(1), crashes_at_start: 0 },
@@ -232,7 +233,8 @@ fn slow_disks_elect_a_primary_that_stays_and_its_commit_resets_the_timeout() {
 fn the_chosen_node_takes_over_with_slow_disks() {
     for (mut w, what) in with_slow_disks() {
         let old = primary(&w);
-        let (chosen, epoch) = (usize::from(old == 0), w.ledger.last_epoch());
+        let chosen = usize::from(old == 0);
+        let epoch = w.ledger.last_epoch();
         w.event(old, Event::HandOver { to: Some(NodeId(chosen as u64 + 1)), patience: Duration::ZERO });
         time_to_commit(&mut w, ms(6000));
         assert_eq!(w.run(ms(5000), |_| false), Ok(false));

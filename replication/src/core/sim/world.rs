@@ -339,7 +339,8 @@ impl World {
     }
 
     fn tick(&mut self, i: usize, life: u64) {
-        let (now, own_time) = (self.now, self.clock(i));
+        let now = self.now;
+        let own_time = self.clock(i);
         let Some(process) = self.process(i, life) else { return };
         if process.inbox.is_empty() && own_time >= process.core.quiet_until() {
             process.inbox.push_back(Input::Event(Event::Tick));

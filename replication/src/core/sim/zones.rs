@@ -147,7 +147,8 @@ fn a_primary_reads_alone_at_any_distance() {
         let needs_others = |w: &World| w.core(first).unwrap().leadership().read_lease_until <= w.clock(first);
         assert_eq!(w.run(ms(10_000), needs_others), Ok(false), "{round_trip} ms");
 
-        let (began, epoch) = (w.now, w.ledger.last_epoch());
+        let began = w.now;
+        let epoch = w.ledger.last_epoch();
         w.crash(first);
         assert_eq!(w.run(ms(5000), |w| w.ledger.last_epoch() > epoch), Ok(true), "{round_trip} ms");
         println!("round trip {round_trip} ms: {distance:?}, a killed primary is replaced in {:?}", w.now - began);
@@ -293,6 +294,7 @@ fn the_primary_returns_to_its_zone_ever_more_slowly() {
         }
         returns
     };
-    let (slowly, at_once) = (returns(None), returns(Some(OmittedRule::ReturnSlowly)));
+    let slowly = returns(None);
+    let at_once = returns(Some(OmittedRule::ReturnSlowly));
     assert!((3..=7).contains(&slowly) && at_once > 15, "{slowly} and {at_once}");
 }

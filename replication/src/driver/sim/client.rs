@@ -57,7 +57,8 @@ impl World {
 
 async fn execute(world: &World, driver: &Driver) -> Option<AckKind> {
     let mut role = driver.role();
-    let (store, epoch) = (driver.store()?, role.borrow().epoch);
+    let store = driver.store()?;
+    let epoch = role.borrow().epoch;
     let leads = |role: &RoleView| (role.role, role.epoch) == (RoleName::Primary, epoch);
     if !leads(&role.borrow()) || role.borrow().is_handing_over || driver.holds_writes() {
         return None;

@@ -118,9 +118,11 @@ pub(super) async fn inject(w: Arc<World>, fault: Fault) {
 async fn hit(w: Arc<World>, fault: Fault, n: u64) {
     let time = some_time();
     tracing::info!("FAULT {fault:?}, node {n}, {time:?}");
-    let (process, fs) = (w.process(n), w.fs(n));
+    let process = w.process(n);
+    let fs = w.fs(n);
     let pairs = || w.nodes().flat_map(|a| w.nodes().map(move |b| (a, b)));
-    let (side, mut cuts) = (below(u64::MAX), Vec::new());
+    let side = below(u64::MAX);
+    let mut cuts = Vec::new();
     match fault {
         Kill => w.kill(n),
         Stop => w.machine(n).stop.cancel(),
@@ -143,7 +145,8 @@ async fn hit(w: Arc<World>, fault: Fault, n: u64) {
         Partition => cuts.extend(pairs().filter(|(a, b)| (side >> a ^ side >> b) & 1 == 1)),
         LostMessages => {
             let network = &mut *w.network.lock();
-            (network.loss, network.message_delay) = (below(60), some_time() / 20);
+            network.loss = below(60);
+            network.message_delay = some_time() / 20;
         }
         SlowStreams => w.network.lock().stream_delay = some_time() / 10,
         Switchover | ChangeMode | Join | ChangeMembers => return operate(&w, fault),
@@ -166,7 +169,8 @@ async fn hit(w: Arc<World>, fault: Fault, n: u64) {
         FullDisk => fs.set_capacity(u64::MAX),
         LostMessages => {
             let network = &mut *w.network.lock();
-            (network.loss, network.message_delay) = Default::default();
+            network.loss = Default::default();
+            network.message_delay = Default::default();
         }
         SlowStreams => w.network.lock().stream_delay = Duration::ZERO,
         // Another fault may have cut the same connection.

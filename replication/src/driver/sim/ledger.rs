@@ -90,7 +90,8 @@ impl Ledger {
             applied.epoch
         );
         assert!(applied.lsn <= store.durable().get(), "LSN {} is applied before it is durable", applied.lsn);
-        let (committed, end) = (store.committed().get(), self.end().lsn);
+        let committed = store.committed().get();
+        let end = self.end().lsn;
         if committed < end && leads.is_some_and(|(_, start)| committed >= start) {
             assert!(!driver.is_fresh(driver.now()), "a fresh read would see LSN {committed}, but {end} is committed");
         }
@@ -108,7 +109,8 @@ impl Ledger {
 
     /// Checks that a disk keeps its committed records, also through a transfer (R40).
     fn check_kept(&mut self, driver: &Driver, store: &Store) {
-        let (had, has) = (self.copies.entry(driver.inner().core.me().disk).or_default(), store.durable().get());
+        let had = self.copies.entry(driver.inner().core.me().disk).or_default();
+        let has = store.durable().get();
         assert!(has >= *had || self.accepts_loss, "the log ends at LSN {has}, but had the committed LSN {had}");
         *had = has.min(store.committed().get()).max(*had);
     }
@@ -152,7 +154,8 @@ impl Ledger {
         let mut reader = store.log().reader(self.end().lsn.next())?;
         while let Some(chunk) = reader.next(committed, usize::MAX)? {
             for record in chunk.records() {
-                let (record, end) = (record?, self.end());
+                let record = record?;
+                let end = self.end();
                 assert!(
                     record.follows(&end).is_ok(),
                     "LSN {committed} is committed without the committed LSN {}",

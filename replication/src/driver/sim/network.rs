@@ -182,7 +182,8 @@ impl Transport for SimTransport {
         let back = self.line(to, self.from, CLIENT_TIMEOUT);
         let served = self.world.ask(to, async move |driver| driver.serve_replica(hello, arrived).await);
         let messages = served.await.ok_or_else(|| failed(addr, "refused"))?;
-        let (world, from) = (Arc::clone(&self.world), self.from);
+        let world = Arc::clone(&self.world);
+        let from = self.from;
         let count = move |message| {
             if let PrimaryMessage::Welcome(welcome) = &message {
                 tracing::debug!("node {to} tells node {from}: {:?}", welcome.method);
@@ -203,7 +204,8 @@ impl Transport for SimTransport {
         self.world.ledger.lock().seen.resumed += u64::from(!request.tables.is_empty());
         let served = self.world.ask(to, async move |driver| driver.serve_checkpoint(request).await);
         let answer = timeout(CLIENT_TIMEOUT, served).await.ok().flatten().ok_or_else(|| failed(addr, "no answer"))?;
-        let (parts, own) = (answer.map_err(|why| failed(addr, why))?, addr.to_owned());
+        let parts = answer.map_err(|why| failed(addr, why))?;
+        let own = addr.to_owned();
         let broken = Some(Err(failed(addr, "the connection broke")));
         let world = Arc::clone(&self.world);
         let note = move |part: Result<_, String>| {

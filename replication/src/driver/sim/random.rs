@@ -102,14 +102,16 @@ async fn go_through_faults(w: &Arc<World>) {
 }
 
 fn add_lasting_faults(w: &World) {
-    let (percent, common) = (one_of(&[0, 40, 100]), chance(70).then(some_sync_time));
+    let percent = one_of(&[0, 40, 100]);
+    let common = chance(70).then(some_sync_time);
     for n in w.nodes().filter(|_| chance(percent)) {
         let time = common.unwrap_or_else(some_sync_time);
         tracing::info!("LASTING: the syncs of node {n} take {time:?}");
         w.set_sync_time(n, time);
     }
     for _ in 0..sim::below(4) {
-        let (a, b) = (some_node(w), some_node(w));
+        let a = some_node(w);
+        let b = some_node(w);
         let cuts = &[(a, b), (b, a)][..one_of(&[1, 2])];
         tracing::info!("LASTING: cuts {cuts:?}");
         w.network.lock().cuts.extend(cuts);

@@ -64,7 +64,9 @@ impl Source {
         if self.with(|r| r.tables.is_empty() && r.states.is_empty()) {
             return Ok(());
         }
-        let (fs, staged, own) = (&*env.fs, Path::new(DIR).join("incoming/tables"), Path::new(DIR).join("tables"));
+        let fs = &*env.fs;
+        let staged = Path::new(DIR).join("incoming/tables");
+        let own = Path::new(DIR).join("tables");
         let listed = |dir: &Path| {
             let list = read_file(fs, &dir.join(LIST), u64::MAX).unwrap_or_default();
             String::from_utf8(list).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
@@ -121,7 +123,8 @@ impl TableSource for Source {
         tables: &[TableFile],
     ) -> std::result::Result<Arc<dyn Fs>, String> {
         self.with(|r| r.points.insert(disk));
-        let (fs, dir) = (self.0.upgrade().unwrap().fs(self.1), dir.join("tables"));
+        let fs = self.0.upgrade().unwrap().fs(self.1);
+        let dir = dir.join("tables");
         let names: Vec<_> = tables.iter().map(|table| table_name(table.id)).collect();
         let listed = write_atomic(&*fs, &dir, LIST, names.join("\n").as_bytes());
         self.fail("link")?;

@@ -41,7 +41,8 @@ pub(super) async fn until_all_vote(w: &World) {
 
 /// Waits until the present process of a node has ended, and returns before the next one can do anything.
 async fn until_restart(w: &World, n: u64) {
-    let (process, began) = (w.process(n), sim::now());
+    let process = w.process(n);
+    let began = sim::now();
     while !process.is_killed() {
         assert!(sim::now() < began + ms(100_000), "node {n} does not restart{}", w.describe());
         sleep(ms(1)).await;
@@ -372,7 +373,8 @@ fn a_node_that_has_run_without_its_disk_rejoins_with_it_as_it_advises() {
         w.kill(late);
         w.machine(late).settings.core_options.rejoin = true;
         w.start(late);
-        let (trouble, before) = (|| w.driver(late)?.role.borrow().trouble.clone(), w.ledger.lock().end().lsn);
+        let trouble = || w.driver(late)?.role.borrow().trouble.clone();
+        let before = w.ledger.lock().end().lsn;
         assert!(w.until("a refusal", trouble).await.contains("wait 10 s"));
         w.writes(5).await;
         assert!(applied(&w, late) < before, "it follows in the place of the member");
@@ -402,7 +404,8 @@ fn five_slow_disks_need_one_election_and_it_does_not_make_them_seem_slower() {
             let w = World::new(&[Part::Voter; 5], Mode::Quorum, 1);
             w.nodes().for_each(|n| w.start(n));
             w.writes(5).await;
-            let (old, epoch) = (w.settle().await, w.ledger.lock().end().epoch);
+            let old = w.settle().await;
+            let epoch = w.ledger.lock().end().epoch;
             w.nodes().for_each(|n| w.set_sync_time(n, sync_time));
             for n in w.nodes() {
                 w.until("the disk tests", || w.driver(n).filter(|driver| driver.sync_time() >= sync_time)).await;
@@ -433,7 +436,8 @@ fn a_primary_that_has_committed_nothing_names_its_fillers_when_it_returns() {
         let (w, [first, second, _]) = three(Mode::Quorum, 1).await;
         let change = ConfigurationChange::Bounded { max_lag: MaxLag::Time(ms(500)), accepts_loss: true };
         w.ask(first, async move |driver| driver.change(change).await).await.unwrap().unwrap();
-        let (disk, start) = (w.driver(second).unwrap().promise().disk, applied(&w, first).next());
+        let disk = w.driver(second).unwrap().promise().disk;
+        let start = applied(&w, first).next();
         w.network.lock().stream_delay = ms(1_000_000);
         w.ask(first, async move |driver| driver.hand_over(Some(NodeId(second)), ms(0)).await).await;
         let end = Lsn(start.0 + UNCOMMITTED_MAX);

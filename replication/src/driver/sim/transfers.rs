@@ -59,7 +59,8 @@ fn a_transfer_continues_after_either_end_has_crashed() {
         play(async {
             let (w, primary) = cluster(1, |_| ()).await;
             let learner = begin_transfer(&w).await;
-            let (end, arrived) = (if is_receiver { learner } else { primary }, w.incoming_tables(learner));
+            let end = if is_receiver { learner } else { primary };
+            let arrived = w.incoming_tables(learner);
             crash(&w, end);
             w.start(end);
             assert_eq!(sent_again(&w, &arrived).await, 0);

@@ -67,11 +67,18 @@ pub(super) struct Machine {
 impl World {
     /// Prepares the machines of a new cluster. None is started.
     pub(super) fn new(parts: &[Part], mode: Mode, min_in_sync: u8) -> Arc<Self> {
-        let (machines, network, ledger, repository) = Default::default();
-        let world = Arc::new(Self { machines, network, ledger, repository, outside: Process::new("outside", || ()) });
+        let world = Arc::new(Self {
+            machines: Default::default(),
+            network: Default::default(),
+            ledger: Default::default(),
+            repository: Default::default(),
+            outside: Process::new("outside", || ()),
+        });
         for part in parts {
             let start = &mut world.machine(world.add(*part)).settings.core_options;
-            (start.join, start.mode, start.min_in_sync) = (false, Some(mode), min_in_sync);
+            start.join = false;
+            start.mode = Some(mode);
+            start.min_in_sync = min_in_sync;
         }
         world
     }
@@ -115,15 +122,14 @@ impl World {
         };
         let process = Process::new("", || ());
         process.kill();
-        let (driver, stop) = Default::default();
         self.machines.lock().insert(
             n,
             Machine {
                 settings,
                 fs: new_disk(),
                 process,
-                driver,
-                stop,
+                driver: Default::default(),
+                stop: Default::default(),
                 is_off: false,
                 has_lost_disk: false,
                 disk_latency: ms(3),
@@ -183,7 +189,9 @@ impl World {
         let process = Process::new(format!("node {n}"), move || world.upgrade().into_iter().for_each(|w| w.observe(n)));
         process.set_disk_latency(self.machine(n).disk_latency);
         let mut machine = self.machine(n);
-        (machine.process, machine.driver, machine.stop) = (Arc::clone(&process), Weak::new(), CancellationToken::new());
+        machine.process = Arc::clone(&process);
+        machine.driver = Weak::new();
+        machine.stop = CancellationToken::new();
         let world = Arc::clone(self);
         process.spawn(async move {
             // By then, the tasks of the last process are dropped.
@@ -205,12 +213,14 @@ impl World {
         settings.core_options.contacts =
             self.nodes().map(|n| (NodeId(n), self.machine(n).settings.core_options.addr.clone())).collect();
         let transport = Arc::new(SimTransport { world: Arc::clone(self), from: n });
-        let (env, source) = (self.boot(n), Source(Arc::downgrade(self), n));
+        let env = self.boot(n);
+        let source = Source(Arc::downgrade(self), n);
         source.start(&env)?;
         settings.table_source = Some(Arc::new(source));
         let driver = Driver::new(env, settings, transport)?;
         self.machine(n).driver = Arc::downgrade(&driver);
-        let (world, own) = (Arc::clone(self), Arc::clone(&driver));
+        let world = Arc::clone(self);
+        let own = Arc::clone(&driver);
         let workers = spawn_owned(async move {
             own.ready().wait_for(|ready| *ready).await.unwrap();
             let store = own.store().unwrap();
@@ -384,7 +394,8 @@ impl World {
     /// Waits until all members have applied the primary's whole log, and checks their data. Returns the primary.
     pub(super) async fn settle(&self) -> u64 {
         let settled = || {
-            let (members, last) = (self.members()?, self.driver(self.primary()?)?.last());
+            let members = self.members()?;
+            let last = self.driver(self.primary()?)?.last();
             let stores: Vec<_> = members.iter().filter_map(|driver| driver.store().cloned()).collect();
             stores.iter().all(|store| store.tree().applied() == last).then_some(stores)
         };
@@ -400,15 +411,19 @@ impl World {
     /// A line for each node.
     pub(super) fn describe(&self) -> String {
         let describe = |driver: Arc<Driver>| {
-            let (role, promise) = (driver.role.borrow().clone(), driver.promise());
+            let role = driver.role.borrow().clone();
+            let promise = driver.promise();
             let marks =
                 driver.store().map(|s| [s.appended(), s.durable(), s.committed(), s.applied()].map(|w| w.get().0));
             let rules = promise.configuration.iter().flat_map(|c| c.active()).map(|rule| {
                 let members: Vec<_> = rule.members.iter().map(|m| (m.node.0, m.part, m.in_sync)).collect();
                 format!("\n    {} with at least {} of {members:?}", rule.mode, rule.min_in_sync)
             });
-            let (trouble, rules) = (role.trouble.unwrap_or_default(), rules.collect::<String>());
-            let (name, epoch, needs) = (role.role.as_str(), role.epoch, promise.catch_up_to);
+            let trouble = role.trouble.unwrap_or_default();
+            let rules = rules.collect::<String>();
+            let name = role.role.as_str();
+            let epoch = role.epoch;
+            let needs = promise.catch_up_to;
             format!(
                 "{name} in epoch {epoch}, watermarks {:?}, must reach {needs}. {trouble}{rules}",
                 marks.unwrap_or_default()

@@ -56,7 +56,8 @@ impl Script {
         }
         let compared = compare(&self.attempts, &[], &map, ExpectedState { upto: None, epoch_before: 1 });
         assert_eq!(compared.lost, dropped.clone().collect(), "{dropped:?} were dropped");
-        let (lost, present) = (dropped.end - dropped.start, compared.counts.present);
+        let lost = dropped.end - dropped.start;
+        let present = compared.counts.present;
         assert_eq!(compared.counts, Counts { lost, present, superseded: WRITES - lost - present, ..Counts::default() });
         compared
     }

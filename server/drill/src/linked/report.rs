@@ -89,7 +89,8 @@ impl LinkedReport {
         self.acked = count(Reply::Acked);
         self.unknown = count(Reply::Unknown);
         let sample = |a: &Attempt| {
-            let (at, epoch) = (a.replied_us, (a.reply == Reply::Acked).then_some(0));
+            let at = a.replied_us;
+            let epoch = (a.reply == Reply::Acked).then_some(0);
             CallSample { kind: SampleKind::Write, intended_us: at, sent_us: at, done_us: at, ledger_us: 0, epoch }
         };
         let replied: Vec<_> = attempts.iter().map(sample).collect();

@@ -358,7 +358,8 @@ impl<'a> ChaosRun<'a> {
                 HaltReason::Unchecked(why) => unchecked.push(why),
             }
         }
-        let (gap_s, objective_s) = (measured.longest_gap_s, self.options.rto_seconds);
+        let gap_s = measured.longest_gap_s;
+        let objective_s = self.options.rto_seconds;
         if gap_s > objective_s {
             failed.push(format!("no write was acknowledged for {gap_s:.2} s, objective {objective_s} s"));
         }

@@ -45,7 +45,8 @@ impl CommandTemplate {
         let command = self.text(member)?;
         for other in all.iter().filter(|other| other.node_id != member.node_id) {
             if self.text(other)? == command {
-                let (a, b) = (member.node_id, other.node_id);
+                let a = member.node_id;
+                let b = other.node_id;
                 bail!("nodes {a} and {b} share a host, so `{self}` could hit both; put {{id}} into the command");
             }
         }

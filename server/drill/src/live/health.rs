@@ -85,7 +85,8 @@ mod tests {
         let node = |node_id| StatusResponse { node_id, epoch: 2, durable_lsn: 9, ..StatusResponse::default() };
         let member = |node_id| Member { node_id, part: "voter".into(), ..Member::default() };
         let peer = |node_id| PeerStatus { node_id, connected: true, ..PeerStatus::default() };
-        let (members, peers) = ([1, 2, 3].map(member).to_vec(), [2, 3].map(peer).to_vec());
+        let members = [1, 2, 3].map(member).to_vec();
+        let peers = [2, 3].map(peer).to_vec();
         vec![
             StatusResponse { role: "primary".into(), members, peers, tolerated_failures: 1, ..node(1) },
             node(2),

@@ -290,7 +290,8 @@ impl<'a> RoundRunner<'a> {
     /// Compares keys with their ledger. Also returns the error codes of the writes that were not acknowledged.
     async fn compare(&self, written: &WrittenKeys) -> anyhow::Result<(CheckResult, Vec<ledger::Reply>)> {
         let found = with_retries(|| read(&self.client, &written.prefix)).await.context("cannot read the keys back")?;
-        let (path, reads) = (written.ledger.clone(), written.reads.clone());
+        let path = written.ledger.clone();
+        let reads = written.reads.clone();
         let comparing = spawn_blocking(move || {
             let attempts = ledger::read(&path)?.attempts;
             let compared = compare(&attempts, &reads, &found, ExpectedState::default());

@@ -344,7 +344,8 @@ mod tests {
     /// Writes that take 1 ms in the cluster and 3 ms in the ledger.
     fn acked(ms: impl Iterator<Item = u64>, epoch: u64) -> Vec<CallSample> {
         let write = |ms| {
-            let (intended_us, done_us) = (ms * 1000 - 4000, ms * 1000);
+            let intended_us = ms * 1000 - 4000;
+            let done_us = ms * 1000;
             CallSample {
                 kind: SampleKind::Write,
                 intended_us,

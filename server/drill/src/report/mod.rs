@@ -103,7 +103,8 @@ pub(super) struct OptionsReport {
 impl From<&DrillOptions> for OptionsReport {
     fn from(options: &DrillOptions) -> Self {
         let DrillOptions { nodes, clients, duration, repeat, archive_interval_ms, degrade_after, .. } = *options;
-        let (duration_s, degrade_after_s) = (duration.as_secs_f64(), degrade_after.as_secs_f64());
+        let duration_s = duration.as_secs_f64();
+        let degrade_after_s = degrade_after.as_secs_f64();
         Self { nodes, clients, duration_s, repeat, archive_interval_ms, degrade_after_s }
     }
 }

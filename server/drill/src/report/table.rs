@@ -68,7 +68,10 @@ pub(crate) fn scenarios(report: &DrillReport) -> Table {
         let mut users: Vec<_> = faults.iter().filter(|r| r.uses_store).map(|r| r.scenario).collect();
         users.dedup();
         let endpoint = store.endpoint.as_ref().map(|endpoint| format!(" at {endpoint}")).unwrap_or_default();
-        let (users, url, lookup, upload) = (users.join(" and "), &store.url, store.latency_ms, store.upload_latency_ms);
+        let users = users.join(" and ");
+        let url = &store.url;
+        let lookup = store.latency_ms;
+        let upload = store.upload_latency_ms;
         out.push(format!(
             "{users} archived to {url}{endpoint}, where a lookup takes {lookup:.1} ms and a small upload {upload:.1} ms"
         ));
@@ -80,7 +83,9 @@ pub(crate) fn scenarios(report: &DrillReport) -> Table {
         );
     }
     for s in report.summary.iter().filter(|s| s.faults > 1 && faults.iter().any(|r| r.scenario == s.scenario)) {
-        let (name, mode, faults) = (s.scenario, &s.mode, s.faults);
+        let name = s.scenario;
+        let mode = &s.mode;
+        let faults = s.faults;
         if let (Some(median), Some(max)) = (s.first_write_median_s, s.first_write_max_s) {
             out.push(format!(
                 "{name} {mode}: {faults} faults, first write after {median:.2} s (median), {max:.2} s (maximum)"
@@ -247,7 +252,8 @@ pub(crate) fn restore(r: &RestoreReport) -> Table {
             time("all keys read", r.all_read_s),
         ]);
         let keys = r.keys.map(|n| format!("keys: {n}, ")).unwrap_or_default();
-        let (bytes, records) = (size::bytes(r.fetched_bytes.unwrap_or(0)), r.replayed_records.unwrap_or(0));
+        let bytes = size::bytes(r.fetched_bytes.unwrap_or(0));
+        let records = r.replayed_records.unwrap_or(0);
         table.remarks.push(format!("restored timeline {timeline} to LSN {lsn} ({at})"));
         table.remarks.push(format!("{keys}fetched: {bytes}, replayed records: {records}"));
         table.remarks.push(ONE_NODE.to_owned());

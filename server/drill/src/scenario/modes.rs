@@ -86,7 +86,8 @@ async fn measure_latency(
     for node in cluster.nodes.iter().filter(|node| node.id != PRIMARY) {
         network.set_round_trip(node.id, if node.id == NEAR { near } else { far });
     }
-    let (begun_us, ticks) = (run.clock.us(), CpuTicks::now());
+    let begun_us = run.clock.us();
+    let ticks = CpuTicks::now();
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
 
     let too_busy = busy::why(ticks.zip(CpuTicks::now()), &run.work.samples_since(begun_us));

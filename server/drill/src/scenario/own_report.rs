@@ -47,7 +47,8 @@ pub(super) async fn read(
     dead_us: u64,
     started_us: u64,
 ) -> anyhow::Result<ReportedRecovery> {
-    let (dir, endpoints) = (run.scratch.join("report").display().to_string(), endpoints.join(","));
+    let dir = run.scratch.join("report").display().to_string();
+    let endpoints = endpoints.join(",");
     let args = ["report", &dir, "--since", "1d", "--repository", &run.repository, "--endpoints", &endpoints];
     let recovery = || async {
         let printed = run_json(&args).await.ok()?.0.pointer("/recoveries/0")?.clone();
@@ -80,7 +81,8 @@ impl ReportedRecovery {
     pub(super) fn contradictions(&self, ledger: &MeasuredLoss, unknown: u64) -> Vec<String> {
         let Self { rpo_at_least_s, rpo_at_most_s, rto_s, lost_writes_at_least, dying_s, back_s: (earliest, latest) } =
             *self;
-        let (lost_s, lost) = (ledger.seconds, ledger.writes);
+        let lost_s = ledger.seconds;
+        let lost = ledger.writes;
         let all = [
             (lost_s > rpo_at_most_s + SLACK_S)
                 .then(|| format!("at most {rpo_at_most_s:.2} s were lost, but the ledger has {lost_s:.2} s")),

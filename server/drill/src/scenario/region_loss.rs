@@ -27,7 +27,8 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let elsewhere = || standby.iter().flat_map(|s| &s.nodes);
     run.count_copies(cluster.nodes.iter().chain(elsewhere()), elsewhere());
     destroy(run, &mut cluster, &client).await?;
-    let (killed_us, failed_at) = (run.clock.us(), utc(now_us()));
+    let killed_us = run.clock.us();
+    let failed_at = utc(now_us());
     run.end_step("destroy the nodes", killed_us);
     // Calls in flight fail by themselves. Do not wait for them now.
     let ending = tokio::spawn(load.stop());

@@ -100,7 +100,9 @@ impl AccessGate {
         if let Some(token) = passwords.verified(user, fast) {
             return Ok(token);
         }
-        let (gate, user, password) = (self.clone(), user.to_owned(), password.to_vec());
+        let gate = self.clone();
+        let user = user.to_owned();
+        let password = password.to_vec();
         // In a task, so that a caller who hangs up still has to wait for its next turn.
         let checked = mainstay_tasks::spawn(async move {
             let _turn = turn;

@@ -65,7 +65,9 @@ impl QuotaUsage {
     /// Applies another quota. It starts without debt, which could otherwise take very long at a lower rate.
     pub(super) fn set(&mut self, quota: Quota) {
         if quota != self.quota {
-            (self.quota, self.requests, self.bytes) = (quota, 0.0, 0.0);
+            self.quota = quota;
+            self.requests = 0.0;
+            self.bytes = 0.0;
         }
     }
 

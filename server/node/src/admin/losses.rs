@@ -108,7 +108,8 @@ impl FailoverLosses {
         let mut messages = all.iter().map(LossRecord::message).filter(|_| out.role() == Role::Primary);
         let last = messages.next();
         let earlier = messages.filter(|loss| loss.records != Some(0)).collect();
-        (out.failover_loss, out.earlier_losses) = (last, earlier);
+        out.failover_loss = last;
+        out.earlier_losses = earlier;
     }
 
     /// Records and measures failovers whenever this node is the primary.
@@ -205,7 +206,8 @@ mod tests {
     fn the_fillers_of_an_epoch_without_a_commit_are_not_lost_writes() {
         // The former primary has begun epoch 2 at LSN 21, and the cluster has begun epoch 3 at `next`.
         let lost = |last, next| {
-            let (mut loss, end) = (LossRecord::default(), LogEnd { epoch: Epoch(2), lsn: Lsn(last) });
+            let mut loss = LossRecord::default();
+            let end = LogEnd { epoch: Epoch(2), lsn: Lsn(last) };
             loss.measure(end, &[Lsn(21)..Lsn(10_022)], &[(Epoch(1), Lsn(1)), (Epoch(3), Lsn(next))]);
             loss.records.unwrap()
         };

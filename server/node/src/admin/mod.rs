@@ -328,7 +328,8 @@ impl Node {
 
     /// Begins the record of this member's promotion. An idle primary writes nothing, but its heartbeats have proved more.
     fn begin_recovery(&self, store: &Store, failed_at: Option<FailureTime>) -> Recovery {
-        let (began_us, time_us) = (self.host.now_us(), store.time().0);
+        let began_us = self.host.now_us();
+        let time_us = store.time().0;
         let age_us = self.driver.data_age().and_then(|age| u64::try_from(age.as_micros()).ok());
         let followed_us = age_us.map_or(0, |age_us| time_us.saturating_sub(age_us));
         Recovery {

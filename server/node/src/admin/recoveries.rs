@@ -217,10 +217,8 @@ impl Node {
             });
         }
         if !self.recoveries.all().is_empty() {
-            let (first, storing) = (
-                self.recoveries.find_first_writes(&store),
-                self.recoveries.store_changes(&store, epoch, stored, &self.host.events),
-            );
+            let first = self.recoveries.find_first_writes(&store);
+            let storing = self.recoveries.store_changes(&store, epoch, stored, &self.host.events);
             let counting = async { tokio::join!(self.record_left_behind(), self.count_again(), self.ask_members()) };
             tokio::join!(first, storing, self.record_succession(&store), counting, self.upload_recoveries());
         }
@@ -249,7 +247,8 @@ impl Node {
             };
             let ending = async {
                 while is_open(&decided) {
-                    let (seen, asked_us) = (store.applied().get(), self.host.now_us());
+                    let seen = store.applied().get();
+                    let asked_us = self.host.now_us();
                     if self.are_users_active(store).await {
                         return self
                             .recoveries
@@ -313,8 +312,8 @@ impl Node {
             let asked: Vec<_> = members.map(|m| ask(m.client_addr.clone())).collect();
             let answers = futures::future::join_all(asked).await.into_iter().flatten();
             let theirs = answers.flat_map(|answer| answer.recoveries);
-            let (known, theirs) =
-                (self.recoveries.all(), theirs.filter_map(|json| serde_json::from_str::<Recovery>(&json).ok()));
+            let known = self.recoveries.all();
+            let theirs = theirs.filter_map(|json| serde_json::from_str::<Recovery>(&json).ok());
             // Another cluster may have got the address.
             theirs
                 .filter(|r| known.iter().any(|own| own.timeline == r.timeline))

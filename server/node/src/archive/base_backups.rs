@@ -81,7 +81,8 @@ impl BaseBackups {
         let gap = if request.accept_gap { Some(self.gap_end(driver)?) } else { None };
         let writer = writer_id(driver, &store, store.log().last().epoch);
         let (tx, rx) = mpsc::channel(16);
-        let (this, driver) = (Arc::clone(self), Arc::clone(driver));
+        let this = Arc::clone(self);
+        let driver = Arc::clone(driver);
         let running = Arc::clone(&self.running);
         mainstay_tasks::spawn(async move {
             // The timeout of the client ends with the answer to its call, and this may wait longer.

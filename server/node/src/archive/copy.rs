@@ -126,7 +126,8 @@ impl CopyState {
 
     pub(super) fn status(&self, url: String) -> CopyStatus {
         let (error, is_gone) = self.errors.lock().iter().flatten().next().cloned().unzip();
-        let (is_gone, test_result) = (is_gone == Some(true), self.test_result.lock().clone());
+        let is_gone = is_gone == Some(true);
+        let test_result = self.test_result.lock().clone();
         let end = self.progress.end(self.writer.timeline);
         CopyStatus { url, end, error, is_gone, gap: self.gap(), audit_status: self.audits.status(), test_result }
     }
@@ -147,7 +148,8 @@ impl CopyTask {
     pub(super) async fn run(self, driver: Arc<Driver>, store: Arc<Store>) {
         let Some(copy_state) = self.session.copy_state.clone() else { return };
         let first = &self.session.supervisor.audits().repository;
-        let (copy, writer) = (&copy_state.audits.repository, copy_state.writer);
+        let copy = &copy_state.audits.repository;
+        let writer = copy_state.writer;
         recall(&store, RepositoryRole::Copy(copy)).await;
         let remembering = remember(&store, writer.epoch, RepositoryRole::Copy(copy));
         let merging =
@@ -166,7 +168,8 @@ impl CopyTask {
         while self.session.bases().start().is_none() || self.session.archived.get() == Lsn::ZERO {
             sleep(CHECK_INTERVAL / 10).await;
         }
-        let (copy, timeline) = (&copy_state.audits.repository, copy_state.writer.timeline);
+        let copy = &copy_state.audits.repository;
+        let timeline = copy_state.writer.timeline;
         if self.keep.is_some()
             && self.session.supervisor.follows_unrecorded_prune()
             && let Err(error) = inventory::restart(copy).await
@@ -223,7 +226,8 @@ impl CopyTask {
 
     async fn copy_log(&self, copier: &Copier, copy_state: &CopyState) -> Interruption {
         loop {
-            let (archived, gap) = (self.session.archived.get(), copy_state.gap());
+            let archived = self.session.archived.get();
+            let gap = copy_state.gap();
             let copied = copier.copy_log().await;
             copy_state.note(0, copied.as_ref().err());
             if let Some((first, last)) = copy_state.gap().filter(|new| Some(*new) != gap) {
@@ -250,7 +254,9 @@ impl CopyTask {
         repair: &mut Repair,
     ) -> Interruption {
         let audits = &copy_state.audits;
-        let (mut copied, mut next_look, mut next_prune) = (None, Instant::now(), Instant::now());
+        let mut copied = None;
+        let mut next_look = Instant::now();
+        let mut next_prune = Instant::now();
         let mut prune_fails = false;
         loop {
             let newest = self.session.bases().newest().cloned();

@@ -137,7 +137,8 @@ impl EvidenceCollector {
         let moved_us = stored.and_then(|stored| stored.moved_to(repository.address(), store));
         self.recorder().set_used_since(moved_us.unwrap_or(0));
         let Some((previous, end)) = fence.taken_over_at() else { return };
-        let (store, log) = (Arc::clone(store), Arc::clone(log));
+        let store = Arc::clone(store);
+        let log = Arc::clone(log);
         let find = move || {
             let own = of_store::recoveries(&store).into_iter().find(|r| r.timeline == store.identity().timeline)?;
             let is_survivor = (own.method, own.parent) == (RecoveryMethod::Promotion, previous);
@@ -197,7 +198,9 @@ impl EvidenceCollector {
                 Arc::clone(&this).store_doubt(doubt, repository.clone(), store.identity().cluster).boxed()
             }
         };
-        let (this, store, acks) = (Arc::clone(self), Arc::clone(store), Arc::clone(acks));
+        let this = Arc::clone(self);
+        let store = Arc::clone(store);
+        let acks = Arc::clone(acks);
         let confirmed = move |UploadTimes { prev, first, last, first_write, stored_at }| {
             let first_write = first_write.map(|write| CommitTs(unslowed_us(&store, acks.earliest(&store, write))));
             this.recorder().confirm(ConfirmedUpload { prev, first, last, first_write }, cluster_us(&store, stored_at));
@@ -232,7 +235,8 @@ impl EvidenceCollector {
     /// Returns the records that the repository lacks, up to this moment.
     #[must_use]
     pub fn unsent_records(&self, driver: &Driver, store: &Store) -> ObjectiveHistory {
-        let (now_us, led_us) = (store.time().0, cluster_us(store, driver.led_until()));
+        let now_us = store.time().0;
+        let led_us = cluster_us(store, driver.led_until());
         let exposed = self.sessions.exposed(store, false);
         self.observe(driver, store, exposed);
         match exposed {
@@ -254,7 +258,8 @@ impl EvidenceCollector {
     /// Records what this node sees, if it archives or has found its repository gone.
     pub(super) fn observe(&self, driver: &Driver, store: &Store, exposed: Option<OldestUnarchivedWrite>) {
         let status = self.sessions.status();
-        let (is_gone, is_failing) = (status.state == ArchiverState::NoRepository, status.last_error.is_some());
+        let is_gone = status.state == ArchiverState::NoRepository;
+        let is_failing = status.last_error.is_some();
         if self.sessions.current().is_none() && !(is_gone && driver.role().borrow().role == RoleName::Primary) {
             return;
         }
@@ -273,7 +278,8 @@ impl EvidenceCollector {
         let predicted_ms = prediction.map(|prediction| prediction.ms());
         let seen = Observation { restorability, is_failing, exposed_us, led_us, predicted_ms };
         let basis = prediction.map(|prediction| self.basis(prediction));
-        let (now_us, wall_us) = (store.time().0, store.env().clock.wall().0);
+        let now_us = store.time().0;
+        let wall_us = store.env().clock.wall().0;
         let in_cluster = |wall: CommitTs| (wall.0 + now_us).saturating_sub(wall_us);
 
         let RecorderState { recorder, events_from_us, loss, has_base, .. } = &mut *self.state.lock();
@@ -310,7 +316,8 @@ impl EvidenceCollector {
                 if let Some((from, to)) = acks.lost(store).filter(|lost| recorded.replace(*lost) != Some(*lost)) {
                     self.add_exposure(store, from, to);
                 }
-                let (this, log) = (Arc::clone(self), Arc::clone(store));
+                let this = Arc::clone(self);
+                let log = Arc::clone(store);
                 let exposed = spawn_blocking(move || this.sessions.exposed(&log, true)).await;
                 self.observe(driver, store, exposed.ok().flatten());
             }

@@ -49,7 +49,8 @@ impl OwnerSession {
         } else if last.max(archived) >= acknowledged {
             return Some(OldestUnarchivedWrite::Nothing);
         }
-        let (mut reader, mut after) = (may_read.then(|| store.log().reader(last.max(archived).next()))?.ok()?, None);
+        let mut reader = may_read.then(|| store.log().reader(last.max(archived).next()))?.ok()?;
+        let mut after = None;
         for _ in 0..CHUNKS_MAX {
             let chunk = reader.next(acknowledged, CHUNK_BYTES).ok()??;
             let found = chunk.records().flatten().find(is_client_write);

@@ -32,7 +32,8 @@ pub(super) async fn repeat(
     has_rto: bool,
 ) {
     let repository = &session.supervisor.audits().repository;
-    let (mut measured, mut next_oldest) = (None, Duration::ZERO);
+    let mut measured = None;
+    let mut next_oldest = Duration::ZERO;
     let _ = session.supervisor.bases().wait_for(|bases| bases.newest().is_some()).await;
     let _ = session.archived.reached(Lsn(1)).await;
     loop {

@@ -92,8 +92,14 @@ pub struct Ownership {
 impl Ownership {
     pub(super) fn new(settings: Arc<BackupSettings>, takes_over: bool, host: &Host) -> Self {
         let process = u128::from(host.env.rng.next_u64()) << 64 | u128::from(host.env.rng.next_u64());
-        let (status, hook_is_held, other_peer) = Default::default();
-        Self { settings, process, takes_over, status, hook_is_held, other_peer }
+        Self {
+            settings,
+            process,
+            takes_over,
+            status: Default::default(),
+            hook_is_held: Default::default(),
+            other_peer: Default::default(),
+        }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<OwnershipStatus> {

@@ -22,7 +22,8 @@ const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Applies the records that only the repository has, as far as it answers. Returns what the operator should know about that.
 pub(crate) async fn catch_up(settings: &BackupSettings, driver: &Arc<Driver>, store: &Store) -> Option<String> {
     let repository = settings.repository().filter(|_| driver.role().borrow().role != RoleName::Primary)?;
-    let (own, before) = (store.identity(), store.log().last().lsn);
+    let own = store.identity();
+    let before = store.log().last().lsn;
     let mut tail = ArchiveTail::new(repository.clone(), own.cluster, own.timeline).named();
     let fetching = async {
         let late = "it did not answer in time";

@@ -46,7 +46,8 @@ impl RepositoryTables {
         settings: Arc<BackupSettings>,
         accepts_offer: bool,
     ) -> anyhow::Result<(Self, Option<FetchTask>)> {
-        let (env, dir) = (&host.env, &config.data);
+        let env = &host.env;
+        let dir = &config.data;
         let key = config.key_file.as_deref().map(Key::read).transpose()?;
         let connect = |url: &str| host.buckets.open(url, key.clone());
         // A transfer replaces the list of the tables, so it does not matter if the old one is damaged.

@@ -83,11 +83,14 @@ impl RetainedLog {
         repository: &Repository,
         archived: &Watermark,
     ) {
-        let (mut at, mut has_failed, documents) = (Lsn::ZERO, false, DocumentCache::default());
+        let mut at = Lsn::ZERO;
+        let mut has_failed = false;
+        let documents = DocumentCache::default();
         // The slot may be at the end of another repository's archive.
         self.retention.reset(store, at);
         loop {
-            let (own, leads) = (store.identity(), driver.role().borrow().role == RoleName::Primary);
+            let own = store.identity();
+            let leads = driver.role().borrow().role == RoleName::Primary;
             // A node that starts may be about to lead, and then its claim lists the log.
             let is_starting = !driver.has_seen_primary();
             at = at.max(archived.get());

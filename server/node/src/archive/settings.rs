@@ -278,8 +278,12 @@ pub struct BackupSettings {
 impl BackupSettings {
     pub(super) fn new(config: &Config, host: &Host) -> anyhow::Result<Self> {
         let own = OwnSettings::new(config, Arc::clone(&host.buckets))?;
-        let (storing, difference) = Default::default();
-        Ok(Self { active: watch::Sender::new(Arc::new(own.alone())), own, storing, difference })
+        Ok(Self {
+            active: watch::Sender::new(Arc::new(own.alone())),
+            own,
+            storing: Default::default(),
+            difference: Default::default(),
+        })
     }
 
     pub(super) fn active(&self) -> Arc<ActiveSettings> {
@@ -383,8 +387,12 @@ mod tests {
         let stored = stored(&[(REPOSITORY, "s3://b/p"), (KEEP, "6m"), (SCHEDULE, "every 1,500h")]);
         let active = own.activate(own.merge(Some(&stored))).unwrap();
         assert_eq!((&active.backups.keep, active.backups.schedule.to_string().as_str()), (&None, "every 1.500h"));
-        let (storing, difference) = Default::default();
-        let settings = BackupSettings { own, active: watch::Sender::new(Arc::new(active)), storing, difference };
+        let settings = BackupSettings {
+            own,
+            active: watch::Sender::new(Arc::new(active)),
+            storing: Default::default(),
+            difference: Default::default(),
+        };
         assert!(settings.notes()[0].contains("deletes nothing, because \"6m\" could mean minutes or months"));
 
         assert_eq!(stored.flags("s3://b/p"), " --set 'backup.schedule=every 1.500h'");

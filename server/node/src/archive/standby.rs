@@ -238,7 +238,8 @@ impl Standby {
                 let _appending = self.inner.appending.lock().await;
                 self.catch_up(&mut tail, store).await?;
                 if is_new {
-                    let (this, store) = (self.clone(), Arc::clone(store));
+                    let this = self.clone();
+                    let store = Arc::clone(store);
                     spawn_blocking(move || this.remember_caught_up(&store)).await??;
                     is_new = false;
                     service.refuse_stale_reads(false);
@@ -288,7 +289,8 @@ impl Standby {
             // Only this compares the clocks of two machines, and the next record corrects it.
             None => Duration::from_micros(self.inner.env.clock.wall().0.saturating_sub(store.log().last().ts.0)),
         });
-        (progress.current_at, progress.writes_while_idle) = (Some(listed_at), shows_life);
+        progress.current_at = Some(listed_at);
+        progress.writes_while_idle = shows_life;
     }
 
     fn tail(&self, store: &Store) -> ArchiveTail {

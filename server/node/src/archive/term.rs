@@ -63,16 +63,15 @@ impl OwnerSessions {
         copy_state: Option<Arc<CopyState>>,
         acks: Arc<AckHistory>,
     ) -> Arc<OwnerSession> {
-        let (oldest, pruned, search, test_result, unused_points) = Default::default();
         let session = OwnerSession {
             supervisor,
             archived: self.archived.clone(),
             acks,
-            oldest,
-            pruned,
-            search,
-            last_test_restore: test_result,
-            unused_points,
+            oldest: Default::default(),
+            pruned: Default::default(),
+            search: Default::default(),
+            last_test_restore: Default::default(),
+            unused_points: Default::default(),
             copy_state,
         };
         Arc::clone(self.current.lock().insert(Arc::new(session)))

@@ -144,7 +144,8 @@ impl TestRestoreTask {
 
     /// Tests regularly whether the newest backup can be restored.
     pub(super) async fn run(self, store: Arc<Store>, epoch: Epoch, session: Arc<OwnerSession>) {
-        let (audits, copy_state) = (Arc::clone(session.supervisor.audits()), session.copy_state.clone());
+        let audits = Arc::clone(session.supervisor.audits());
+        let copy_state = session.copy_state.clone();
         let new = |audits, copy_state| RepositoryTester {
             shared: self.clone(),
             session: Arc::clone(&session),
@@ -157,7 +158,8 @@ impl TestRestoreTask {
         let tests: Vec<_> = [new(audits, None)].into_iter().chain(copy).collect();
         for test in &tests {
             let last: Option<TestRestoreResult> = read_json(&store, test.key()).await.ok().flatten();
-            let (repository, timeline) = (test.audits.repository.address(), test.store.identity().timeline);
+            let repository = test.audits.repository.address();
+            let timeline = test.store.identity().timeline;
             test.set_result(last.filter(|last| last.is_about(repository, timeline)));
         }
         let interval = self.interval / tests.len() as u32;
@@ -244,8 +246,8 @@ impl RepositoryTester {
             Err(e) => (100, format!("{e:#}")),
         };
         let ms = u64::try_from(clock.monotonic().saturating_sub(started).as_millis()).unwrap_or(u64::MAX);
-        let (repository, timeline) =
-            (self.audits.repository.address().to_owned(), self.store.identity().timeline.to_string());
+        let repository = self.audits.repository.address().to_owned();
+        let timeline = self.store.identity().timeline.to_string();
         let earlier_failures = self.result().lock().as_ref().map_or(0, TestRestoreResult::failures);
         let test_result =
             TestRestoreResult { at_us: clock.wall().0, ms, percent, error, repository, timeline, earlier_failures };
@@ -381,7 +383,8 @@ mod tests {
 
     #[test]
     fn a_result_counts_only_for_its_repository_and_timeline() {
-        let (repository, timeline) = ("s3://b/p?endpoint=http://a&region=eu".to_owned(), TimelineId(7));
+        let repository = "s3://b/p?endpoint=http://a&region=eu".to_owned();
+        let timeline = TimelineId(7);
         let test_result =
             TestRestoreResult { repository, timeline: timeline.to_string(), ..TestRestoreResult::default() };
         assert!(test_result.is_about("s3://b/p?endpoint=http://a&region=us", timeline));

@@ -16,13 +16,17 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// Lists them after each audit, and when the last member has fetched its tables.
 pub(super) async fn repeat(session: Arc<OwnerSession>, driver: Arc<Driver>, repository: Repository) {
-    let (mut listed, mut pause, mut due) = (Vec::new(), PAUSE_MIN, None);
+    let mut listed = Vec::new();
+    let mut pause = PAUSE_MIN;
+    let mut due = None;
     let mut audited = None;
     loop {
         periodic::wait(PAUSE_MIN).await;
         if !driver.cluster().with_remote_tables.is_empty() {
             session.unused_points.lock().clear();
-            (listed, pause, due) = (Vec::new(), PAUSE_MIN, Some(Instant::now()));
+            listed = Vec::new();
+            pause = PAUSE_MIN;
+            due = Some(Instant::now());
             continue;
         }
         let last_audit = session.supervisor.audits().status().at;

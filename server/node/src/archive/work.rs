@@ -148,7 +148,8 @@ impl ArchiveTasks<'_> {
         while !stop.is_cancelled() {
             let given = permits.borrow_and_update().clone();
             if let Some((epoch, permit)) = given.clone() {
-                let (source, end) = (self.source(repository, epoch), stop.child_token());
+                let source = self.source(repository, epoch);
+                let end = stop.child_token();
                 let is_allowed = async {
                     tokio::select! {
                         _ = permits.wait_for(|now| *now != given) => {}
@@ -220,7 +221,8 @@ impl ArchiveTasks<'_> {
         let ArchiveParts { host, settings, sessions, evidence, base_backups, .. } = archive;
         evidence.begin_session(&source, &fence).await;
         source.options.hurry = service.upload_now();
-        let (repository, writer) = (source.repository.clone(), source.writer);
+        let repository = source.repository.clone();
+        let writer = source.writer;
         let BackupConfig { schedule, keep, copy_keep, rto, .. } = settings.active().backups.clone();
         let upkeep = UpkeepOptions { schedule, keep, rto, is_embedded: false, listener: Arc::new(host.events.clone()) };
         let copy_state = settings.copy().map(|copy| Arc::new(CopyState::new(&copy, writer, host.events.clone())));

@@ -114,7 +114,8 @@ fn bytes_in(range: &RangeInclusive<u64>, text: &str) -> Result<u64, String> {
     if range.contains(&n) {
         return Ok(n);
     }
-    let (from, to) = (*range.start(), *range.end());
+    let from = *range.start();
+    let to = *range.end();
     Err(format!("must be {from} ({}) to {to} ({}) bytes", BinaryBytes(from), BinaryBytes(to)))
 }
 

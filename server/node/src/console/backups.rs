@@ -65,7 +65,8 @@ impl ListingCache {
             if let Some(fresh) = last.as_ref().filter(is_fresh) {
                 return fresh.listed.clone();
             }
-            let (node, documents) = (node.clone(), Arc::clone(&self.documents));
+            let node = node.clone();
+            let documents = Arc::clone(&self.documents);
             let listing = tokio::spawn(async move {
                 let listed = timeout(LIST_TIMEOUT, list(&node, &documents)).await;
                 let listed =
@@ -90,7 +91,8 @@ fn failed(why: impl ToString) -> Failure {
 }
 
 async fn list(node: &Node, documents: &DocumentCache) -> ListResult {
-    let (mut backups, since) = (BackupOverview::default(), CommitTs(node.host.now_us().saturating_sub(DAY_US)));
+    let mut backups = BackupOverview::default();
+    let since = CommitTs(node.host.now_us().saturating_sub(DAY_US));
     backups.coverage.gaps_since_us = since.0;
     let Some(r) = node.archive.settings.repository() else { return Ok(Arc::new(backups)) };
     backups.repository = Some(r.url().to_owned());

@@ -174,15 +174,16 @@ impl ClusterMonitor {
 
     /// Returns the traffic of all members with data, and the client addresses of those that do not report it.
     pub(super) async fn traffic(&self, separator: bytes::Bytes) -> Result<(TrafficResponse, Vec<String>), Failure> {
-        let (service, request) = (&self.node.service, &TrafficRequest { separator: separator.clone() });
+        let service = &self.node.service;
+        let request = &TrafficRequest { separator: separator.clone() };
         let cluster = service.cluster();
         let members = cluster.configuration.iter().flat_map(|c| &c.rule.members);
         let asked = members.filter(|m| m.node != service.node_id() && m.part != Part::Witness).map(|m| async move {
             let call = async { self.others.admin(&m.client_addr).ok()?.traffic(request.clone()).await.ok() };
             tokio::time::timeout(ASK_TIMEOUT, call).await.ok().flatten().ok_or_else(|| m.client_addr.clone())
         });
-        let (mut all, mut missing) =
-            (vec![service.report_traffic(separator, self.node.host.now_us()).await?], Vec::new());
+        let mut all = vec![service.report_traffic(separator, self.node.host.now_us()).await?];
+        let mut missing = Vec::new();
         for answer in futures::future::join_all(asked).await {
             answer.map_or_else(|addr| missing.push(addr), |traffic| all.push(traffic.into_inner()));
         }

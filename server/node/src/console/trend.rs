@@ -142,8 +142,8 @@ impl TrendHistory {
             let step = (self.node.host.now_us() + STEP_US / 2) / STEP_US;
             let now = read();
             let ((from, [old_writes, old_reads]), (to, [writes, reads])) = (&before, &now);
-            let (writes, reads) =
-                (Load::new(old_writes, writes, *to - *from), Load::new(old_reads, reads, *to - *from));
+            let writes = Load::new(old_writes, writes, *to - *from);
+            let reads = Load::new(old_reads, reads, *to - *from);
             before = now;
             let status = self.node.report().await;
             *self.identity.lock() = (status.node_id, status.cluster_id.clone());
@@ -298,7 +298,8 @@ mod tests {
         let mut before = SyncLatency { max_us: 1 << 21, ..SyncLatency::default() };
         before.buckets[20] = 1000;
         let mut now = before;
-        (now.buckets[9], now.buckets[12]) = (45, 5);
+        now.buckets[9] = 45;
+        now.buckets[12] = 5;
         let load = |now| Load::new(&before, now, Duration::from_secs(5));
         assert_eq!(load(&now), Load { per_second: 10.0, p50_us: Some(1024), p99_us: Some(8192) });
         assert_eq!(load(&before), Load::default());

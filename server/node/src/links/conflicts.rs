@@ -93,8 +93,8 @@ impl<'a> ConflictAdditions<'a> {
             return Ok(());
         };
         let known = |listed: &ListedConflict| listed.conflict.known_sum.map(|sum| (listed.conflict.known_until, sum));
-        let (best, is_later) =
-            (known(&old).max(known(&new)), new.conflict.last_increment > old.conflict.last_increment);
+        let best = known(&old).max(known(&new));
+        let is_later = new.conflict.last_increment > old.conflict.last_increment;
         if old.conflict.is_increment && (is_later || best > known(&old)) {
             let mut listed = if is_later { new } else { old };
             listed.conflict.known_sum = best.map(|(_, sum)| sum);
@@ -166,7 +166,8 @@ impl<'a> ConflictAdditions<'a> {
         let Some(mut listed) = self.get(entry)?.filter(|l| l.conflict.last_increment >= known.last) else {
             return Ok(());
         };
-        (listed.conflict.known_sum, listed.conflict.known_until) = (Some(known.sum), known.last);
+        listed.conflict.known_sum = Some(known.sum);
+        listed.conflict.known_until = known.last;
         self.insert(entry.to_vec(), listed)
     }
 
@@ -196,7 +197,8 @@ fn lost_sum(conflict: &StoredConflict, data: &[u8]) -> Option<i64> {
 /// history of the key has them. Returns `None` if it no longer does, or if the write came from another cluster.
 pub(super) fn known_part(store: &Store, items: &ItemReader, own: &LinkState, entry: &[u8]) -> Option<CounterPart> {
     let (first, rest) = entry.get(1..)?.split_first_chunk()?;
-    let (first, origin) = (u64::from_be_bytes(*first), u32::from_be_bytes(*rest.first_chunk()?));
+    let first = u64::from_be_bytes(*first);
+    let origin = u32::from_be_bytes(*rest.first_chunk()?);
     let key = entry.get(KEY_PREFIX..)?;
     let mut later = items.get(&store.view().with_expired(), key).ok()??;
     for _ in 0..VERSIONS_MAX {
@@ -316,7 +318,8 @@ impl LinkManager {
         }
         let (view, _, known) = self.current_links().await?;
         let items = ItemReader::without_old_leases(known.state.map_or(0, |state| state.old_origin));
-        let (id, now) = (id.to_ascii_lowercase(), self.service.now());
+        let id = id.to_ascii_lowercase();
+        let now = self.service.now();
         let (key, write) = blocking(move || {
             let entry = find(&view, &id)?;
             let (key, conflict, lost) = decode(&entry.key, &entry.envelope)?;

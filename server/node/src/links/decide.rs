@@ -90,7 +90,8 @@ fn resolve<V: Payload>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyState<'_, V
     if let Some(item) = merged.as_mut().filter(|item| !item.parts.is_empty()) {
         if item.expiry.is_some_and(|expiry| item.parts.values().any(|part| part.first >= expiry)) {
             // A new number has begun after the value expired.
-            (item.value, item.expiry) = (None, None);
+            item.value = None;
+            item.expiry = None;
         } else if item.expiry.is_some() || item.value.as_ref().is_some_and(|value| !value.is_number()) {
             losers.push(StampedItem { parts: std::mem::take(&mut item.parts), ..StampedItem::default() });
         }
@@ -129,7 +130,9 @@ mod tests {
     fn a_joining_cluster_takes_the_state_of_its_group_without_a_conflict() {
         let item =
             |time, value: i64| StampedItem { stamp: Stamp(time, 1), value: Some(value), ..StampedItem::default() };
-        let (newer, older, seen) = (item(9, 9), item(5, 5), VersionVector::default());
+        let newer = item(9, 9);
+        let older = item(5, 5);
+        let seen = VersionVector::default();
         let facts = KeyFacts { is_from_before_join: true, ..KeyFacts::default() };
         for (theirs, action) in
             [(Some(&older), MergeAction::Store), (None, MergeAction::Store), (Some(&newer), MergeAction::Keep)]
@@ -150,8 +153,8 @@ mod tests {
     #[test]
     fn a_value_replaces_the_tombstone_of_its_own_expiry_until_its_time_has_come() {
         let value = StampedItem { stamp: Stamp(5, 1), value: Some(5i64), expiry: Some(20), ..StampedItem::default() };
-        let (tombstone, seen) =
-            (StampedItem { stamp: value.stamp, ..StampedItem::default() }, VersionVector([(1, 5)].into()));
+        let tombstone = StampedItem { stamp: value.stamp, ..StampedItem::default() };
+        let seen = VersionVector([(1, 5)].into());
         let [expired, live] =
             [&tombstone, &value].map(|item| KeyState { item: Some(item), seen: &seen, removed: &seen });
         let action = |now, mine, theirs| decide(now, mine, theirs, KeyFacts::default()).unwrap().action;

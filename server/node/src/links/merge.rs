@@ -31,7 +31,8 @@ pub(super) struct MergeResult<V> {
 #[must_use]
 pub(super) fn merge<V: Clone>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyState<'_, V>) -> MergeResult<V> {
     let nothing = StampedItem::default();
-    let (my, their) = (mine.item.unwrap_or(&nothing), theirs.item.unwrap_or(&nothing));
+    let my = mine.item.unwrap_or(&nothing);
+    let their = theirs.item.unwrap_or(&nothing);
     let has_missed = |holder: &KeyState<'_, V>, other: &KeyState<'_, V>| !holder.seen.covers_all(other.removed);
     // Gone wins. But each cluster removes its own tombstones and expired values, because other clusters may still need them.
     let my_rest = match my.has_ended(now) {

@@ -166,7 +166,8 @@ impl LinkManager {
 
     /// Draws a new origin after a restore. A new cluster from the backup of another one also drops its links.
     async fn renew_after_restore(&self, store: &Arc<Store>, state: LinkState) -> Result<(), Failure> {
-        let (identity, read) = (store.identity(), Arc::clone(store));
+        let identity = store.identity();
+        let read = Arc::clone(store);
         let find = move || Ok::<_, Failure>((last_own_time(&read, &state)?, unstamped::may_exist(&read, &state)));
         let (last, has_unstamped) = blocking(find).await?;
         self.store_state(|newest, batch: &mut Batch, known| -> Result<_, Abort> {
@@ -188,8 +189,10 @@ impl LinkManager {
                 let cluster_id = identity.cluster.to_string();
                 state.cluster =
                     Some(LinkedCluster { name: cluster_id.chars().take(8).collect(), cluster_id, number: 0 });
-                (state.group, state.joining) = (store.env().rng.next_u64(), false);
-                (state.linked, state.earlier_origins) = Default::default();
+                state.group = store.env().rng.next_u64();
+                state.joining = false;
+                state.linked = Default::default();
+                state.earlier_origins = Default::default();
             }
             Ok(state)
         })
@@ -203,7 +206,8 @@ fn last_write(store: &Store, mut end: Lsn) -> Result<CommitTs, Error> {
     let mut records = 16u64;
     while end >= store.log().oldest().max(Lsn(1)) {
         let from = Lsn(end.0.saturating_sub(records)).max(store.log().oldest()).max(Lsn(1));
-        let (mut reader, mut found) = (store.log().reader(from)?, None);
+        let mut reader = store.log().reader(from)?;
+        let mut found = None;
         while let Some(chunk) = reader.next(end, 1 << 20)? {
             for record in chunk.records() {
                 let record = record?;
@@ -215,7 +219,8 @@ fn last_write(store: &Store, mut end: Lsn) -> Result<CommitTs, Error> {
         if let Some(found) = found {
             return Ok(found);
         }
-        (end, records) = (from.prev(), records.saturating_mul(16));
+        end = from.prev();
+        records = records.saturating_mul(16);
     }
     Ok(store.log().start().ts)
 }
@@ -228,7 +233,8 @@ fn last_own_time(store: &Store, state: &LinkState) -> Result<LinkTime, Error> {
         return Ok(view.ts().0.saturating_add(state.ahead_us));
     }
     // The time of the last restored record is no longer stored.
-    let (items, view) = (ItemReader::without_old_leases(state.old_origin), store.view());
+    let items = ItemReader::without_old_leases(state.old_origin);
+    let view = store.view();
     let mut last = 0;
     for next in items.scan(&view, b"", b"") {
         let item = next?.1.item;

@@ -183,7 +183,8 @@ impl Puller {
         let is_due = !at.is_checked && keeps_removed(at) && self.check_from.is_none();
         self.links.progress(self.link.id, |live| {
             if compare_from.is_none() && (std::mem::take(&mut live.wants_comparison) || is_due) {
-                (self.check_from, live.comparison) = (Some(Bytes::new()), Some(LinkComparison::default()));
+                self.check_from = Some(Bytes::new());
+                live.comparison = Some(LinkComparison::default());
             }
         });
         let Some(start) = compare_from.or_else(|| self.check_from.clone()) else { return Ok(None) };
@@ -218,7 +219,8 @@ impl Puller {
     /// # Errors
     /// The message is invalid, or writing failed. The puller can go on with a new call.
     pub async fn merge_message(&mut self, mut message: FollowResponse) -> Result<bool, Failure> {
-        let (bytes, clock_difference_ms) = (message.encoded_len(), self.clock_difference_ms(&message));
+        let bytes = message.encoded_len();
+        let clock_difference_ms = self.clock_difference_ms(&message);
         self.links.service.stamps().until_trusted().await?;
         // The other cluster leaves out what it has pulled from the origin that the call names.
         if !self.refresh()? {
@@ -227,14 +229,17 @@ impl Puller {
         let mut at = self.position_of(&mut message)?;
         let their_seen = Arc::new(stored::seen_at(&at));
         if message.restart {
-            (self.held, self.check_from, self.has_missed_tombstones) = (None, None, false);
+            self.held = None;
+            self.check_from = None;
+            self.has_missed_tombstones = false;
         } else if self.seen().would_skip(&stored::reached(self.position()), &their_seen) {
             self.has_missed_tombstones = true;
             return Ok(false);
         }
         self.note_metadata_changes(&mut message, &at);
         let (changes, compared) = self.changes_of(&mut message, &mut at, &their_seen)?;
-        let (is_quiet, was_held) = (changes.is_empty(), self.held.is_some());
+        let is_quiet = changes.is_empty();
+        let was_held = self.held.is_some();
         let effects = self.apply(&message, changes, &at, bytes).await?;
         if let Some(page) = message.page.as_ref().filter(|_| self.check_from.is_some()) {
             self.check_from = (!page.end.is_empty()).then(|| page.end.clone());
@@ -248,7 +253,8 @@ impl Puller {
             live.pulled += effects.pulled;
             live.conflicts += effects.conflicts;
             if message.restart {
-                (live.wants_comparison, live.comparison) = (false, Some(LinkComparison::default()));
+                live.wants_comparison = false;
+                live.comparison = Some(LinkComparison::default());
             }
             if message.page.is_some() || was_held {
                 let comparison = live.comparison.get_or_insert_default();
@@ -298,11 +304,14 @@ impl Puller {
         }
         at.is_checked = keeps_removed(&at) && (at.is_checked || message.restart);
         if message.restart || message.commit_ts_us != 0 {
-            (at.lsn, at.commit_ts_us, at.chain) = (message.lsn, message.commit_ts_us, message.chain.to_vec().into());
+            at.lsn = message.lsn;
+            at.commit_ts_us = message.commit_ts_us;
+            at.chain = message.chain.to_vec().into();
         }
         let report = |live: &mut LinkProgress| live.readers.linked(at.state.as_ref()).map(|reader| reader.report);
         if let Some(report) = self.links.progress(self.link.id, report) {
-            (at.report, at.report_timeline) = (Some(report), self.own.timeline);
+            at.report = Some(report);
+            at.report_timeline = self.own.timeline;
         }
         Ok(at)
     }
@@ -399,7 +408,8 @@ impl Puller {
         if must_store || !changes.is_empty() || !message.conflicts.is_empty() {
             let admission = AdmissionRequest::new(WriteSource::Link, bytes, deadline(None));
             self.links.service.admit(&[admission]).await.remove(0)?;
-            let (conflicts, is_last) = (&message.conflicts, held.is_none());
+            let conflicts = &message.conflicts;
+            let is_last = held.is_none();
             let content =
                 RecordContent { changes: &changes, conflicts, at, is_last, losers: LoserPlacement::WithWinners };
             block_in_place(|| {
@@ -407,7 +417,8 @@ impl Puller {
             })?;
         }
         if effects.without_fields > 0 {
-            let (link, values) = (self.link.cluster().name, effects.without_fields);
+            let link = self.link.cluster().name;
+            let values = effects.without_fields;
             tracing::warn!(link, values, "pulled values without their metadata, which leaves no room for a stamp");
         }
         if held.is_none() {
@@ -423,7 +434,8 @@ impl Puller {
             let find = |entry| Some((entry, conflicts::known_part(&self.store, &self.items, &self.own, entry)?));
             let known: Vec<_> = entries.iter().map(Vec::as_slice).filter_map(find).collect();
             let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
-                let (mut batch, mut additions) = (Batch::new(), ConflictAdditions::new(newest));
+                let mut batch = Batch::new();
+                let mut additions = ConflictAdditions::new(newest);
                 known.iter().try_for_each(|(entry, part)| additions.set_known_sum(entry, *part))?;
                 additions.write(&mut batch)?;
                 Ok(((!batch.is_empty()).then_some(batch), ()))
@@ -469,7 +481,8 @@ impl Puller {
         // If nothing has changed, that may be due to records of another link, which are not committed yet.
         self.appended = self.appended.max(done.depends_on);
         if done.position.is_some() && content.is_last {
-            (self.stored, self.must_acknowledge) = ((content.at.lsn, Instant::now()), false);
+            self.stored = (content.at.lsn, Instant::now());
+            self.must_acknowledge = false;
         }
         Ok(())
     }

@@ -25,8 +25,9 @@ pub(super) struct LinkReader {
 
 impl LinkReader {
     pub(super) fn new(start: &FollowStart, call: u64, confirms_log: bool) -> Self {
-        let (timeline, origin, report) = (start.own_timeline, start.origin, FollowReport::default());
-        Self { timeline, origin, call, is_open: true, confirms_log, report }
+        let timeline = start.own_timeline;
+        let origin = start.origin;
+        Self { timeline, origin, call, is_open: true, confirms_log, report: FollowReport::default() }
     }
 
     /// Whether this is the cluster whose state was last read at the addresses of the link.

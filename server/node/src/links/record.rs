@@ -92,13 +92,16 @@ impl RecordBuilder<'_> {
         newest: &Newest,
         content: RecordContent<'_>,
     ) -> Result<Option<(Batch, PullStats, bool)>, Error> {
-        let (view, now) = (newest.view().with_expired(), newest.time());
+        let view = newest.view().with_expired();
+        let now = newest.time();
         let link = stored::get::<StoredLink>(&view, &self.link.key(SystemKey::Link))?.filter(|l| l.id == self.link.id);
         let Some((link, mut state)) = link.zip(stored::get::<LinkState>(&view, &STATE)?) else { return Ok(None) };
         let before = (state.ahead_us, state.joining);
         let mut seen = stored::seen_with(&state, &self.link.position);
         let my_seen = stored::with_own(seen.clone(), &state, now);
-        let (mut batch, mut effects, mut unchanged) = (Batch::new(), PullStats::default(), true);
+        let mut batch = Batch::new();
+        let mut effects = PullStats::default();
+        let mut unchanged = true;
         let mut conflicts = ConflictAdditions::new(newest);
         for PulledChange { key, item, is_replaced, seen: their_seen } in content.changes {
             let local = self.items.get(&view, key)?;

@@ -127,7 +127,8 @@ impl CausalContext {
         }
         let ends = [&self.writes, &other.writes, &other.removed].into_iter().flat_map(|ranges| ranges.0.keys());
         ends.map(|until| until.min(end)).filter(|until| **until > RangeEnd::START).any(|until| {
-            let (mine, theirs) = (self.writes.of_all(until), other.writes.of_all(until));
+            let mine = self.writes.of_all(until);
+            let theirs = other.writes.of_all(until);
             let is_skipped = |(origin, time): (&OriginId, &LinkTime)| {
                 !mine.covers(Stamp(*time, *origin)) && theirs.0.get(origin) > mine.0.get(origin)
             };

@@ -183,9 +183,22 @@ impl LinkManager {
         })?;
         drop(view);
         let number = self.add_reader(store, &link, &start, confirms_log);
-        let (store, group, sent) = (Arc::clone(store), state.group, Lsn(start.lsn));
-        let (reader, removed, addresses) = Default::default();
-        let mut call = Call { links: self, store, start, number, group, items, reader, sent, removed, addresses, out };
+        let store = Arc::clone(store);
+        let group = state.group;
+        let sent = Lsn(start.lsn);
+        let mut call = Call {
+            links: self,
+            store,
+            start,
+            number,
+            group,
+            items,
+            reader: Default::default(),
+            sent,
+            removed: Default::default(),
+            addresses: Default::default(),
+            out,
+        };
         let (questions, asked) = mpsc::channel(1);
         let serve = async {
             call.begin(position).await?;
@@ -202,7 +215,8 @@ impl LinkManager {
     /// Registers the call of a reader, and returns the number of the call.
     fn add_reader(&self, store: &Store, link: &Link, start: &FollowStart, confirms_log: bool) -> u64 {
         let number = self.calls.fetch_add(1, Ordering::Relaxed);
-        let (mut reader, before) = (LinkReader::new(start, number, confirms_log), self.report_of(store, link));
+        let mut reader = LinkReader::new(start, number, confirms_log);
+        let before = self.report_of(store, link);
         self.progress(link.id, |live| {
             let linked = live.linked(link).cloned();
             if reader.is_linked(linked.as_ref()) {
@@ -270,7 +284,8 @@ impl Call<'_> {
             self.sent = view.lsn();
             let at = block_in_place(|| self.store.log().position_at(self.sent))?;
             first.chain = at.map(|at| Bytes::copy_from_slice(&at.chain.0)).unwrap_or_default();
-            (first.commit_ts_us, first.state) = (view.ts().0, known.state);
+            first.commit_ts_us = view.ts().0;
+            first.state = known.state;
             self.change_reader(|reader| reader.report = FollowReport::default());
         }
         self.send(first).await?;
@@ -289,7 +304,9 @@ impl Call<'_> {
         is_allowed: impl Fn() -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let store = Arc::clone(&self.store);
-        let (mut due, mut heartbeat, mut looked) = (Instant::now(), Instant::now(), Instant::now());
+        let mut due = Instant::now();
+        let mut heartbeat = Instant::now();
+        let mut looked = Instant::now();
         loop {
             let next = self.sent.next();
             let changed = async {
@@ -333,7 +350,8 @@ impl Call<'_> {
     }
 
     async fn send(&self, message: FollowResponse) -> Result<(), Failure> {
-        let (sent_us, time_us) = (self.store.env().clock.wall().0, self.store.time().0);
+        let sent_us = self.store.env().clock.wall().0;
+        let time_us = self.store.time().0;
         let message = FollowResponse { lsn: self.sent.0, sent_us, time_us, ..message };
         self.out.send(Ok(message)).await.map_err(|_| ended("the reader has gone"))
     }
@@ -374,7 +392,8 @@ impl Call<'_> {
                     draft.message.state = Some(state);
                 }
                 self.add(&record, &bytes, &mut draft)?;
-                (self.sent, draft.message.commit_ts_us) = (record.header.lsn, record.header.ts.0);
+                self.sent = record.header.lsn;
+                draft.message.commit_ts_us = record.header.ts.0;
                 draft.message.chain = Bytes::copy_from_slice(&record.chain.0);
             }
             self.sent = chunk.last;

@@ -29,10 +29,14 @@ fn millis(duration: Duration) -> u64 {
 /// records.
 fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u64), Error> {
     // A write can be acknowledged before it is committed.
-    let (cluster, last) = (link.cluster(), store.log().last().lsn);
+    let cluster = link.cluster();
+    let last = store.log().last().lsn;
     let origin = link.position.state.as_ref().map_or(0, |state| state.origin);
-    let (mut first, mut records, mut bytes) = (None, 0, 0);
-    let (mut read, mut read_ts) = (lsn, None);
+    let mut first = None;
+    let mut records = 0;
+    let mut bytes = 0;
+    let mut read = lsn;
+    let mut read_ts = None;
     let mut reader = store.log().reader(lsn.next())?;
     while bytes < COUNTED_BYTES
         && let Some(chunk) = reader.next(last, COUNTED_BYTES - bytes)?
@@ -41,10 +45,12 @@ fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u6
             let record = record?;
             read_ts = Some(record.header.ts);
             if record_kind(&record, &cluster.cluster_id, origin)? == RecordKind::Changes {
-                (first, records) = (first.or(read_ts), records + 1);
+                first = first.or(read_ts);
+                records = records + 1;
             }
         }
-        (read, bytes) = (chunk.last, bytes + chunk.bytes.len());
+        read = chunk.last;
+        bytes = bytes + chunk.bytes.len();
     }
     let unread = records_between(read.0, last.0);
     Ok((first.or(read_ts.filter(|_| unread > 0)), records + unread))

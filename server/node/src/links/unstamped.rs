@@ -55,7 +55,8 @@ impl LinkManager {
         let Some(job) = blocking(read).await? else { return Ok(()) };
         let mut from = Some(Bytes::new());
         while let Some(start) = from {
-            let (shared, job) = (Arc::clone(store), Arc::clone(&job));
+            let shared = Arc::clone(store);
+            let job = Arc::clone(&job);
             let written;
             (from, written) = blocking(move || stamp_some(&shared, epoch, &job.0, &job.1, &start)).await?;
             store.applied().reached(written).await.map_err(|_| Failure::epoch_ended())?;
@@ -72,7 +73,9 @@ fn stamp_some(
     items: &ItemReader,
     start: &[u8],
 ) -> Result<(Option<Bytes>, Lsn), Error> {
-    let (mut found, mut bytes, mut next) = (Vec::new(), 0, None);
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    let mut next = None;
     for (count, entry) in items.scan(&store.view(), start, b"").enumerate() {
         let (key, local) = entry?;
         if count == STEP_KEYS || found.len() == RECORD_KEYS || bytes >= RECORD_BYTES {
@@ -87,7 +90,8 @@ fn stamp_some(
         }
     }
     let done = store.transact(WriteId::default(), epoch, |newest| {
-        let (mut batch, now) = (Batch::new(), newest.time());
+        let mut batch = Batch::new();
+        let now = newest.time();
         let stamp = Stamp(now.0.saturating_add(state.ahead_us), state.origin);
         for (key, local) in &found {
             // It may have expired meanwhile.

@@ -180,12 +180,15 @@ impl LinkManager {
             links.push((stored::reached(&position), stored::seen_at(&position).writes));
         }
         let links = Arc::new(links);
-        let (mut from, mut kept) = (Some(Vec::new()), 0);
+        let mut from = Some(Vec::new());
+        let mut kept = 0;
         while let Some(start) = from {
-            let (shared, links) = (Arc::clone(store), Arc::clone(&links));
+            let shared = Arc::clone(store);
+            let links = Arc::clone(&links);
             let step = blocking(move || remove_some(&shared, epoch, &links, &start)).await?;
             store.applied().reached(step.written).await.map_err(|_| Failure::epoch_ended())?;
-            (from, kept) = (step.next, kept + step.kept);
+            from = step.next;
+            kept = kept + step.kept;
         }
         self.tombstones.store(kept, Ordering::Relaxed);
         Ok(())
@@ -225,7 +228,8 @@ fn remove_some(store: &Store, epoch: Epoch, links: &[(RangeEnd, RangeVectors)], 
             let mut batch = Batch::new();
             let Some(mut state) = stored::get::<LinkState>(newest.view(), &STATE)? else { return Ok((None, ())) };
             let mut seen = stored::seen(&state);
-            let (own, before) = (stored::with_own(seen.clone(), &state, newest.time()).writes, seen.removed.clone());
+            let own = stored::with_own(seen.clone(), &state, newest.time()).writes;
+            let before = seen.removed.clone();
             for (entry, stamp) in entries {
                 if newest.get_with(TOMBSTONES, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
                     batch.delete_in(TOMBSTONES, &entry.key)?;

@@ -44,7 +44,8 @@ impl StorageFacts {
         // As in the percentage of `df`, blocks that are reserved for root are neither used nor free.
         let disk_bytes =
             disk.map(|d| d.f_blocks.saturating_sub(d.f_bfree).saturating_add(d.f_bavail).saturating_mul(d.f_frsize));
-        let (now, scrubbed) = (store.env().clock.wall().0, stats.scrub.last_whole_at.0);
+        let now = store.env().clock.wall().0;
+        let scrubbed = stats.scrub.last_whole_at.0;
         // If the clock has gone back since, the age is unknown [I16].
         let scrub_age = now.checked_sub(scrubbed).filter(|_| scrubbed > 0).map(Duration::from_micros);
         Self { stats, log_bytes: store.log().disk_usage().0, scrub_age, disk_bytes }

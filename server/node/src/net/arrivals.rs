@@ -106,7 +106,8 @@ impl IncompleteRequests {
     /// Starts to count a request.
     #[must_use]
     pub fn register(&self, from: Option<&Connection>) -> IncompleteRequest {
-        let (all, window) = (self.clone(), from.and_then(|connection| connection.window.clone()));
+        let all = self.clone();
+        let window = from.and_then(|connection| connection.window.clone());
         IncompleteRequest {
             all,
             last_part: None,
@@ -130,7 +131,8 @@ impl IncompleteRequests {
 impl IncompleteRequest {
     /// Records how much of the request is in memory now, and its whole length as far as that is known.
     pub fn update(&mut self, received: usize, length: usize) {
-        (self.received, self.length) = (received, length);
+        self.received = received;
+        self.length = length;
         self.count(if self.reservation.is_some() { 0 } else { received });
     }
 
@@ -142,7 +144,8 @@ impl IncompleteRequest {
 
     /// Records that the request is complete or refused. The next message of a stream may follow.
     pub fn finish(&mut self) {
-        (self.reservation, self.wait) = (None, None);
+        self.reservation = None;
+        self.wait = None;
         self.update(0, 0);
     }
 
@@ -254,7 +257,9 @@ mod tests {
         };
         let poll =
             |request: &mut IncompleteRequest| request.poll_may_read(&mut Context::from_waker(std::task::Waker::noop()));
-        let (reads, waits, is_refused) = (Poll::Ready(true), Poll::Pending, Poll::Ready(false));
+        let reads = Poll::Ready(true);
+        let waits = Poll::Pending;
+        let is_refused = Poll::Ready(false);
         let mut large = [16 << 20; 6].map(|length| begin(Some(&shared), length));
         assert_eq!(large.each_mut().map(poll), [reads, reads, waits, waits, waits, is_refused]);
         assert_eq!([begin(Some(&shared), HUGE_BYTES), begin(None, 16 << 20)].each_mut().map(poll), [reads, waits]);

@@ -59,7 +59,8 @@ fn head(bytes: &[u8]) -> Option<(usize, u8, u8)> {
 
 /// Returns the compressed headers that start at the first frame, and the length of their frames, if they are complete.
 fn block(bytes: &[u8]) -> io::Result<Option<(Vec<u8>, usize)>> {
-    let (mut block, mut at) = (Vec::new(), 0);
+    let mut block = Vec::new();
+    let mut at = 0;
     while let Some((length, kind, flags)) = head(&bytes[at..]) {
         if at + length > BLOCK_MAX || at > 0 && (kind != CONTINUATION || bytes[at + 5..at + HEAD] != bytes[5..HEAD]) {
             return Err(malformed());
@@ -132,7 +133,8 @@ fn put_header(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 
 /// Appends the frames for a block. `old` is the head of the frame that they replace.
 fn put_frames(out: &mut Vec<u8>, old: &[u8], mut block: &[u8]) {
-    let (mut kind, mut flags) = (HEADERS, old[4] & END_STREAM);
+    let mut kind = HEADERS;
+    let mut flags = old[4] & END_STREAM;
     loop {
         let (payload, rest) = block.split_at(block.len().min(PAYLOAD_MAX));
         out.extend_from_slice(&(payload.len() as u32).to_be_bytes()[1..]);
@@ -142,7 +144,9 @@ fn put_frames(out: &mut Vec<u8>, old: &[u8], mut block: &[u8]) {
         if rest.is_empty() {
             return;
         }
-        (block, kind, flags) = (rest, CONTINUATION, 0);
+        block = rest;
+        kind = CONTINUATION;
+        flags = 0;
     }
 }
 
@@ -156,11 +160,13 @@ impl AuthorityRewriter {
     pub(crate) fn push(&mut self, bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut all = std::mem::take(&mut self.held);
         all.extend_from_slice(bytes);
-        let (mut rest, mut out) = (&all[..], Vec::new());
+        let mut rest = &all[..];
+        let mut out = Vec::new();
         loop {
             let passed = if self.is_needless { rest.len() } else { self.passing.min(rest.len()) };
             out.extend_from_slice(&rest[..passed]);
-            (rest, self.passing) = (&rest[passed..], self.passing.saturating_sub(passed));
+            rest = &rest[passed..];
+            self.passing = self.passing.saturating_sub(passed);
             let Some((length, kind, _)) = head(rest) else { break };
             if kind != HEADERS {
                 self.passing = length;
@@ -189,7 +195,8 @@ impl AuthorityRewriter {
         count_fields(block).filter(|fields| *fields <= FIELDS_MAX).ok_or_else(malformed)?;
         let decoder = self.decoder.get_or_insert_with(Decoder::new);
         decoder.set_max_allowed_table_size(TABLE_BYTES);
-        let (mut out, mut is_changed) = (Vec::new(), false);
+        let mut out = Vec::new();
+        let mut is_changed = false;
         let decoded = decoder.decode_with_cb(block, |name, value| {
             let is_invalid = *name == *b":authority" && Authority::try_from(&*value).is_err();
             is_changed |= is_invalid;
@@ -239,7 +246,8 @@ mod tests {
             put_frames(&mut frames, &[0, 0, 0, 0, 0, 0, 0, 0, 1], &block);
             frames
         };
-        let (most, more) = (request(FIELDS_MAX), request(FIELDS_MAX + 1));
+        let most = request(FIELDS_MAX);
+        let more = request(FIELDS_MAX + 1);
         let mut rewriter = AuthorityRewriter::default();
         assert_eq!(rewriter.push(&more).unwrap(), more, "the HTTP server answers a first request");
         assert!(rewriter.is_needless() && rewriter.decoder.is_none());

@@ -89,7 +89,8 @@ mod tests {
     fn no_wake_up_is_lost_and_a_busy_task_gives_way() {
         // How often another thread wakes the future during a poll, and then: its polls, and the wake-ups of its task.
         for (busy_polls, expected) in [(0, (1, 0)), (1, (2, 0)), (2, (2, 1)), (9, (2, 1))] {
-            let (mut polls, mut kept) = (0, None);
+            let mut polls = 0;
+            let mut kept = None;
             let task = Arc::new(Count::default());
             let future = poll_fn(|cx| {
                 polls += 1;

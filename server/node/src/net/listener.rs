@@ -227,7 +227,8 @@ impl Default for Rejections {
 
 /// Reads until the bytes are the preface of HTTP/2 or of frames, or cannot become one.
 async fn first_bytes(stream: &mut ByteStream) -> io::Result<Vec<u8>> {
-    let (mut first, mut read) = ([0; PREFACE.len()], 0);
+    let mut first = [0; PREFACE.len()];
+    let mut read = 0;
     while read < first.len() && [PREFACE, frames::PREFACE].iter().any(|p| p.starts_with(&first[..read])) {
         match stream.read(&mut first[read..]).await? {
             0 => return Err(io::ErrorKind::UnexpectedEof.into()),

@@ -88,7 +88,8 @@ impl RequestMemory {
     /// Queues a request. `reader` is woken when it gets its memory, and when it loses it.
     pub(super) fn request(&self, length: usize, reader: Arc<AtomicWaker>) -> MemoryReservation {
         self.add(|queue, number| {
-            let (length, due) = (length.min(queue.bytes_max), Some((Instant::now() + WAIT_MAX, 0)));
+            let length = length.min(queue.bytes_max);
+            let due = Some((Instant::now() + WAIT_MAX, 0));
             queue.waiters.insert(number, Request { length, due, reader });
         })
     }
@@ -110,7 +111,8 @@ impl RequestMemory {
 impl MemoryReservation {
     /// Notes how many bytes have arrived, and says how to continue.
     pub(super) fn next_action(&self, received: usize) -> ReaderAction {
-        let (mut queue, now) = (self.all.0.lock(), Instant::now());
+        let mut queue = self.all.0.lock();
+        let now = Instant::now();
         if queue.waiters.contains_key(&self.number) {
             queue.grant(now);
         }
@@ -171,7 +173,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_waits_for_uncommitted_writes_but_not_forever() {
         let all = RequestMemory::new(100);
-        let (_write, request) = (all.count(200), all.request(1, Arc::default()));
+        let _write = all.count(200);
+        let request = all.request(1, Arc::default());
         advance(WAIT_MAX / 2).await;
         assert_eq!(request.next_action(0), Wait);
         advance(WAIT_MAX / 2).await;

@@ -70,7 +70,8 @@ pub async fn serve(router: Router, mut listener: Listener, http2: Http2Options, 
     let router = router.with_state(());
     let connections = TaskTracker::new();
     while let Some(Some(stream)) = end.run_until_cancelled(listener.next()).await {
-        let (router, end) = (router.clone(), end.clone());
+        let router = router.clone();
+        let end = end.clone();
         match stream.protocol {
             Protocol::Http1 => connections.spawn(serve_http1(router, stream, end)),
             Protocol::Http2 => connections.spawn(serve_http2(router, stream, http2, end)),
@@ -127,7 +128,8 @@ async fn respond(
     mut request: Request<Incoming>,
 ) -> Result<Response<Body>, Infallible> {
     request.extensions_mut().insert(from);
-    let (limit, span) = (grpc_timeout(request.headers()), trace::span(&request));
+    let limit = grpc_timeout(request.headers());
+    let span = trace::span(&request);
     let response = span.in_scope(|| router.call(request)).instrument(span);
     let Some(limit) = limit else { return response.await };
     let late = |_| Ok(tonic::Status::deadline_exceeded("the deadline of the call has passed").into_http());

@@ -198,7 +198,8 @@ impl DataDirectoryCheck<'_> {
 
     /// Checks the directory of a witness. It has no timeline, so only the members' disks show a replaced cluster.
     async fn ask_as_witness(&self) -> anyhow::Result<PeerVerdict> {
-        let (promise, config) = (self.driver.promise(), self.config);
+        let promise = self.driver.promise();
+        let config = self.config;
         let Some(old) = promise.configuration.as_ref().filter(|_| promise.part() == Some(Part::Witness)) else {
             return Ok(PeerVerdict::Agree);
         };

@@ -67,7 +67,9 @@ async fn set_aside(
     promise: Option<Promise>,
     identity: Option<Identity>,
 ) -> anyhow::Result<()> {
-    let (env, dir, others) = (&host.env, &config.data, others(config, promise.as_ref()));
+    let env = &host.env;
+    let dir = &config.data;
+    let others = others(config, promise.as_ref());
     let is_own = |s: &PeerIdentity| match &promise {
         Some(promise) => s.disks.contains(&promise.disk),
         None => identity == Some(Identity { cluster: s.cluster, timeline: s.timeline }),

@@ -155,7 +155,8 @@ impl<'a> RunningNode<'a> {
             let has_set_data_aside = launch.restart.is_some() || heal::is_repair(config, &host.env);
             addresses::check_without_address(config, has_set_data_aside || driver.cluster().configuration.is_some())?;
         }
-        let (identity, peers) = (Identity::read(&env, &config.data)?, &*host.peers);
+        let identity = Identity::read(&env, &config.data)?;
+        let peers = &*host.peers;
         let data_check = DataDirectoryCheck {
             config,
             driver: Arc::clone(&driver),
@@ -203,8 +204,9 @@ impl<'a> RunningNode<'a> {
         announce: impl Fn(LifecycleStage),
     ) -> anyhow::Result<NodeExit> {
         tasks.extend(self.start_tasks());
-        let (data_check, new_cluster, archive) =
-            (self.data_check.clone(), self.new_cluster.take(), self.node.archive.clone());
+        let data_check = self.data_check.clone();
+        let new_cluster = self.new_cluster.take();
+        let archive = self.node.archive.clone();
         let archiving =
             spawn(archive::run(archive.clone(), Arc::clone(&self.driver), self.node.service.clone(), self.end.clone()));
         let addresses = data_check.addresses();
@@ -271,7 +273,8 @@ impl<'a> RunningNode<'a> {
     /// Starts the work that does not wait for requests.
     fn start_tasks(&self) -> [JoinHandle<()>; 11] {
         let Self { node, driver, end, .. } = self;
-        let (service, events) = (&node.service, &node.host.events);
+        let service = &node.service;
+        let events = &node.host.events;
         [
             spawn(signs::report(driver.failover_causes(), events.clone(), end.clone())),
             spawn(observer::observe(node.clone(), end.clone())),
@@ -294,7 +297,9 @@ impl<'a> RunningNode<'a> {
         stop: &CancellationToken,
         announce: impl Fn(LifecycleStage),
     ) -> anyhow::Result<ExitReason> {
-        let (config, driver, node) = (self.config, &self.driver, &self.node);
+        let config = self.config;
+        let driver = &self.driver;
+        let node = &self.node;
         let events = &node.host.events;
         let mut ready = driver.ready();
         let mut workers: Option<Workers> = None;

@@ -133,7 +133,8 @@ impl<'a> ClusterFounder<'a> {
             ));
         }
         let repository = owned?;
-        let (url, address) = (repository.url(), shell_word(repository.address()));
+        let url = repository.url();
+        let address = shell_word(repository.address());
         Some(format!(
             "{data} {state}, but {url} belongs to a cluster. If nodes of that cluster are running, start this one with --join \
              HOST:PORT. If not, run `mainstay restore --repository {address} --data {target} --to-latest` first. For a new cluster, \

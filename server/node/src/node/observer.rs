@@ -169,7 +169,11 @@ impl Observer {
             self.compare_cluster(&s, now, &mut out);
         } else {
             // Only the primary reports the state of the cluster.
-            (self.degraded, self.archive, self.findings, self.missing, self.diverged) = Default::default();
+            self.degraded = Default::default();
+            self.archive = Default::default();
+            self.findings = Default::default();
+            self.missing = Default::default();
+            self.diverged = Default::default();
         }
         self.before = s;
         out
@@ -358,7 +362,9 @@ mod tests {
         let mut o = Observer::default();
         let at = Duration::from_secs;
         let with = |lag_ms, predicted_rto_ms| {
-            let (repository, rpo_ms, rto_ms) = ("s3://r".to_owned(), 10_000, 60_000);
+            let repository = "s3://r".to_owned();
+            let rpo_ms = 10_000;
+            let rto_ms = 60_000;
             let archive = ArchiveStatus { repository, lag_ms, predicted_rto_ms, rpo_ms, rto_ms, ..Default::default() };
             StatusResponse { archive: Some(archive), ..primary(true) }
         };

@@ -76,7 +76,8 @@ pub(super) async fn finish_writes(driver: &Driver, acks: &AckHistory) {
 /// Waits briefly until this node has applied what is committed now, and has reached `epoch` and `lsn`. That decides who archives the rest.
 async fn until_applied(driver: &Driver, epoch: Epoch, lsn: Lsn) {
     let Some(store) = driver.store() else { return };
-    let (end, mut next) = (Instant::now() + APPLY_TIMEOUT, store.committed().get().max(lsn));
+    let end = Instant::now() + APPLY_TIMEOUT;
+    let mut next = store.committed().get().max(lsn);
     while let Ok(Ok(applied)) = timeout_at(end, store.applied().reached(next)).await
         && store.tree().applied().epoch < epoch
     {
@@ -89,8 +90,9 @@ pub(super) async fn check_left_behind(driver: &Driver, given_up: u64) -> anyhow:
     let mut records = at_risk(driver);
     // An epoch begins with records that no client has written.
     if let Some(store) = driver.store().filter(|_| records > 0) {
-        let (log, committed, last) =
-            (LogSource::new(Arc::clone(store.log())), store.committed().get(), store.durable().get());
+        let log = LogSource::new(Arc::clone(store.log()));
+        let committed = store.committed().get();
+        let last = store.durable().get();
         if let Ok(Ok(first)) = spawn_blocking(move || find_record(&log, committed, last, is_client_write)).await {
             records = first.map_or(0, |first| last.next().0 - first.lsn.0);
         }

@@ -69,7 +69,8 @@ impl LetterStreams {
             () = until => Ok(()),
         };
         self.close(addr);
-        let (this, addr) = (Arc::clone(self), addr.to_owned());
+        let this = Arc::clone(self);
+        let addr = addr.to_owned();
         tokio::spawn(async move {
             sleep(RETRY_PAUSE).await;
             this.0.lock().remove(&addr);

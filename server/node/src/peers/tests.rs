@@ -49,7 +49,9 @@ impl Peer for Other {
     }
 
     async fn deliver_all(&self, request: Request<Streaming<v1::Letter>>) -> Answer<Self::DeliverAllStream> {
-        let (from, arrivals, mut failures) = (request.remote_addr(), self.arrivals.clone(), self.failures.subscribe());
+        let from = request.remote_addr();
+        let arrivals = self.arrivals.clone();
+        let mut failures = self.failures.subscribe();
         if !self.has_streams {
             let _ = arrivals.send((Arrival::RefusedStream, from)).await;
             return Err(Status::unimplemented(""));
@@ -104,8 +106,14 @@ impl Pair {
     /// connection.
     async fn send_until(&mut self, expected: Arrival, not_from: Option<SocketAddr>) -> Option<SocketAddr> {
         let from = core::PeerId { node: NodeId(1), disk: DiskId(1) };
-        let (from_addr, client_addr, zone) = Default::default();
-        let probe = Envelope { from, from_addr, client_addr, zone, to: None, message: Message::Probe };
+        let probe = Envelope {
+            from,
+            from_addr: Default::default(),
+            client_addr: Default::default(),
+            zone: Default::default(),
+            to: None,
+            message: Message::Probe,
+        };
         let mut heartbeats = tokio::time::interval(core::Timeouts::SITE.heartbeat);
         let sending = async {
             loop {

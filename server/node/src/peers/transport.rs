@@ -228,7 +228,8 @@ impl Transport for GrpcTransport {
         request: CheckpointRequest,
     ) -> Result<mpsc::Receiver<Result<CheckpointPart, TransportError>>, TransportError> {
         let request = wire::encode_checkpoint_request(&request);
-        let (tls, to) = (self.tls.clone(), addr.to_owned());
+        let tls = self.tls.clone();
+        let to = addr.to_owned();
         let fetching = self.for_transfers.spawn(async move {
             // A connection belongs to the runtime that opens it.
             let own =

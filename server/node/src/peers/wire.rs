@@ -265,7 +265,8 @@ pub(super) fn decode_envelope(letter: v1::Letter) -> DecodeResult<(Envelope, Sen
         Wire::Join(j) => Message::Join { part: decode_part(j.part).ok_or(MalformedMessage("part of a node"))? },
         Wire::JoinRefused(j) => Message::JoinRefused { why: j.why },
     };
-    let (wall, time) = (CommitTs(letter.wall_us), CommitTs(letter.time_us));
+    let wall = CommitTs(letter.wall_us);
+    let time = CommitTs(letter.time_us);
     let sender = SenderInfo { max_format: letter.reads, wall, time, is_slowed: letter.time_slowed };
     let envelope = Envelope {
         from: decode_peer(letter.from)?,

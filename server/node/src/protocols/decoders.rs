@@ -114,7 +114,9 @@ fn headers(bytes: &[u8]) -> bool {
 /// Decodes a hello, and then replies. The result must not depend on how the network splits the bytes.
 fn pipeline_frames(bytes: &[u8]) -> bool {
     let receive = |part: usize| {
-        let (mut arrived, mut hello, mut replies) = (BytesMut::new(), None::<Hello>, Vec::<v1::Replies>::new());
+        let mut arrived = BytesMut::new();
+        let mut hello = None::<Hello>;
+        let mut replies = Vec::<v1::Replies>::new();
         for part in bytes.chunks(part) {
             arrived.extend_from_slice(part);
             if hello.is_none() {

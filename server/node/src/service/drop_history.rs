@@ -68,7 +68,8 @@ impl Service {
         loop {
             mainstay_tasks::periodic::wait(INTERVAL).await;
             let Some(store) = self.driver.store().filter(|store| store.applied().get() > checked) else { continue };
-            let (applied, read) = (store.applied().get(), Arc::clone(store));
+            let applied = store.applied().get();
+            let read = Arc::clone(store);
             // Reads of clients and the scrub report a table that cannot be read.
             let Ok(request) = blocking(move || read.get(Keyspace::SYSTEM, KEY)).await else { continue };
             checked = applied;

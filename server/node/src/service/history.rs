@@ -115,7 +115,8 @@ fn read(view: &View, start: &[u8], end: &[u8], query: HistoryQuery, trace: &Requ
         } else {
             let value_bytes = value.map_or(0, <[u8]>::len);
             let value = value.map(|v| v.get(..HISTORY_VALUE_BYTES).unwrap_or(v).to_vec());
-            let (key, lsn) = (change.key, change.lsn);
+            let key = change.key;
+            let lsn = change.lsn;
             newest.insert(place, KeyChange { key, lsn, ts: None, value, value_bytes, more_keys: 0, last_key: vec![] });
         }
         while newest.len() > limit || key_bytes > KEY_BYTES_MAX {

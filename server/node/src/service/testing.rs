@@ -149,7 +149,8 @@ impl TestService {
             with_epoch: |_| None,
             table_source: None,
         };
-        let (driver, stop) = (Driver::new(env.clone(), settings, Arc::new(NoPeers)).unwrap(), CancellationToken::new());
+        let driver = Driver::new(env.clone(), settings, Arc::new(NoPeers)).unwrap();
+        let stop = CancellationToken::new();
         tokio::spawn(Arc::clone(&driver).run(stop.clone()));
         drop(soon("a primary", driver.role().wait_for(|view| view.role == RoleName::Primary)).await.unwrap());
         let workers = Some(driver.store().unwrap().start_workers().unwrap());

@@ -180,7 +180,8 @@ impl Shell {
         let Some(mut running) = RunningNode::start(config, host, archive, launch).await? else {
             return Ok(NodeExit::Restart(RestartReason::NewData));
         };
-        let (ports, driver) = (listeners.describe(), Arc::clone(&running.driver));
+        let ports = listeners.describe();
+        let driver = Arc::clone(&running.driver);
         let servers = ServerContext::new(config, running.node.clone(), Arc::clone(&driver), running.end.clone());
         let mut tasks = servers.serve(listeners, &peers_runtime.handle)?;
         tasks.extend(self.start_tasks(&running));
@@ -198,9 +199,11 @@ impl Shell {
 
     /// Starts the tasks that need more than the host. They end with the node.
     fn start_tasks(&self, RunningNode { node, driver, end, .. }: &RunningNode<'_>) -> Vec<JoinHandle<()>> {
-        let (own, members) = (node.clone(), Arc::clone(driver));
+        let own = node.clone();
+        let members = Arc::clone(driver);
         let reporting = progress::report(move || activity(&own, &members));
-        let (tls, events) = (self.tls.clone(), self.host.events.clone());
+        let tls = self.tls.clone();
+        let events = self.host.events.clone();
         let reloading = async move {
             if let Some(tls) = tls {
                 tls.follow_files(&events).await;
@@ -243,7 +246,8 @@ fn activity(node: &Node, driver: &Driver) -> Option<String> {
 
 /// Tells scripts and tests that the node is ready. Some ports stand before the role, and the others after it.
 fn print_ready_line(driver: &Driver, (before, after): &(String, String)) {
-    let (id, role) = (driver.me().0, driver.role().borrow().clone());
+    let id = driver.me().0;
+    let role = driver.role().borrow().clone();
     let line = format!("ready node={id}{before} role={} epoch={}{after}", role.role.as_str(), role.epoch);
     let mut out = std::io::stdout().lock();
     // Ignore errors: standard output may be closed.

@@ -149,7 +149,8 @@ impl Connection {
 #[async_trait]
 impl ObjectStore for Connection {
     async fn put_opts(&self, at: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
-        let (bucket, at) = (Arc::clone(&self.bucket), at.clone());
+        let bucket = Arc::clone(&self.bucket);
+        let at = at.clone();
         let put = async move {
             if bucket.behavior.lock().denies.is_some_and(|prefix| at.as_ref().starts_with(prefix)) {
                 return Err(Error::PermissionDenied { path: at.to_string(), source: "403 Access Denied".into() });
@@ -177,14 +178,16 @@ impl ObjectStore for Connection {
             if this.bucket.behavior.lock().denies_deletes {
                 return Err(Error::PermissionDenied { path: String::new(), source: "403 Access Denied".into() });
             }
-            let (objects, names) = (this.bucket.objects.clone(), names.collect::<Vec<_>>().await);
+            let objects = this.bucket.objects.clone();
+            let names = names.collect::<Vec<_>>().await;
             this.change(async move { objects.delete_stream(stream::iter(names).boxed()).try_collect().await }).await
         };
         each(deleted)
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
-        let (this, prefix) = (self.clone(), prefix.cloned());
+        let this = self.clone();
+        let prefix = prefix.cloned();
         each(async move {
             let bucket = &this.bucket;
             this.send(async {

@@ -47,7 +47,8 @@ impl World {
     pub(super) fn try_put(self: &Arc<Self>, n: u64, ack: Ack) -> impl Future<Output = Result<usize, String>> + use<> {
         let world = Arc::clone(self);
         let answer = self.ask(n, async move |LiveNode { node, driver }| {
-            let (service, key) = (&node.service, format!("{:016x}", sim::below(u64::MAX)));
+            let service = &node.service;
+            let key = format!("{:016x}", sim::below(u64::MAX));
             let mut write = Write::new(Vec::new(), ack, deadline(Some(WRITE_TIMEOUT)), Default::default());
             write.add(Operation::Put(key.as_bytes(), &[b'v'; 50], None), service.now()).unwrap();
             let appended = service.append(vec![write]).await.remove(0);
@@ -80,10 +81,12 @@ impl World {
 
     /// Tells the ledger when a process leads, and what it commits.
     pub(super) async fn note_commits(self: Arc<Self>, driver: Arc<Driver>) {
-        let (process, mut roles) = (sim::below(u64::MAX), driver.role());
+        let process = sim::below(u64::MAX);
+        let mut roles = driver.role();
         while let Ok(epoch) = roles.wait_for(|view| view.role == RoleName::Primary).await.map(|view| view.epoch) {
             self.ledger.lock().lead(process);
-            let (store, mut seen) = (driver.store().unwrap(), Lsn::ZERO);
+            let store = driver.store().unwrap();
+            let mut seen = Lsn::ZERO;
             loop {
                 tokio::select! {
                     biased;
@@ -97,7 +100,8 @@ impl World {
 
     /// Tells the ledger what a node confirms as archived. Any client could have waited for that.
     pub(super) async fn note_confirmations(self: Arc<Self>, LiveNode { node, driver }: LiveNode) {
-        let (archive, mut seen) = (&node.archive, Lsn::ZERO);
+        let archive = &node.archive;
+        let mut seen = Lsn::ZERO;
         while let Ok(end) = archive.sessions.archived().reached(seen.next()).await {
             let repository = archive.settings.repository().filter(|_| archive.sessions.bases().start().is_some());
             self.ledger.lock().confirm(driver.store().unwrap(), end, repository.as_ref().map(|r| r.url()));

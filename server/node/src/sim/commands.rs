@@ -95,11 +95,13 @@ impl World {
 
     /// Checks with a restore from each repository that `status` does not understate what the loss of all nodes would cost.
     pub(super) async fn check_status(self: &Arc<Self>, nodes: &[u64]) {
-        let (asked_us, facts) = (now_us(), self.facts(nodes).await);
+        let asked_us = now_us();
+        let facts = self.facts(nodes).await;
         let Some((n, primary)) = self.primary(nodes).zip(facts.primary()) else { return };
         let live = self.live(n).unwrap();
         let settings = &live.node.archive.settings;
-        let (store, mut claims) = (live.driver.store().unwrap(), Vec::new());
+        let store = live.driver.store().unwrap();
+        let mut claims = Vec::new();
         let losses = [settings.repository().zip(Some(primary.site_loss())), settings.copy().zip(primary.copy_loss())];
         for (repository, loss) in losses.into_iter().flatten() {
             let Some(ms) = loss.ms() else { continue };
@@ -175,7 +177,8 @@ impl World {
         ];
         let flags: String = flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
         self.tell(format!("restore {} to {} on {n}{flags}", args.url, args.target));
-        let (fs, began_us) = (new_disk(), now_us());
+        let fs = new_disk();
+        let began_us = now_us();
         self.replace_disk(n, Arc::clone(&fs));
         let repository = self.repository(args.url, Some(n), env(&fs)).with_retries(Default::default(), |_, _| ());
         let restored =
@@ -202,9 +205,11 @@ impl World {
         destroyed: &[u64],
         failed_us: Option<u64>,
     ) -> Result<PromotionResult, String> {
-        let (status, began_us) = (self.status(&[n]).await, now_us());
+        let status = self.status(&[n]).await;
+        let began_us = now_us();
         self.ledger.lock().recovering_us = Some(began_us);
-        let (destroyed, failed_at_us) = (destroyed.to_vec(), failed_us.unwrap_or(0));
+        let destroyed = destroyed.to_vec();
+        let failed_at_us = failed_us.unwrap_or(0);
         let request = v1::PromoteRequest { accept_loss: true, destroyed, failed_at_us, ..Default::default() };
         let asked = self.ask(n, async |live| live.node.promote(request).await.map_err(|e| e.to_string()));
         let forced = ends("promote", async { asked.await.ok_or("the node is down")? }).await?;
@@ -300,7 +305,8 @@ impl World {
         let proved = self.ledger.lock().proved.clone();
         for (_, time_us) in proved.into_iter().filter(|(known, _)| known == url && !self.ledger.lock().is_damaged) {
             let period = self.stored_report(url, time_us, false).await.unwrap();
-            let (until, reasons) = (utc_seconds(period.to_us), [&period.rpo.reasons, &period.rto.reasons]);
+            let until = utc_seconds(period.to_us);
+            let reasons = [&period.rpo.reasons, &period.rto.reasons];
             assert!(
                 period.is_met().is_some(),
                 "report: the time until {until} was met, and is unknown now: {reasons:?}"
@@ -314,7 +320,8 @@ impl World {
 
     /// Makes the report from a time until now.
     pub(super) async fn report(self: &Arc<Self>, url: &str, nodes: &[u64], from_us: u64) -> PeriodReport {
-        let (repository, to_us) = (self.open(url), now_us());
+        let repository = self.open(url);
+        let to_us = now_us();
         let collecting = async {
             let created_us = repository.verify_owner(None).await?.created_us;
             let asked = join_all(nodes.iter().map(|n| self.ask(*n, async |live| live.node.diagnosis(0).await)));

@@ -104,7 +104,8 @@ impl Ledger {
     pub(super) fn append(&mut self, key: String, store: &Store) -> usize {
         let timeline = store.identity().timeline;
         let lost_by = self.owners.iter().skip_while(|owner| **owner != timeline).nth(1).copied();
-        let (at, is_of_owner) = (store.log().last(), self.owners.last() == Some(&timeline));
+        let at = store.log().last();
+        let is_of_owner = self.owners.last() == Some(&timeline);
         self.writes.push(Write { key, at, timeline, is_of_owner, lost_by, ..Write::default() });
         self.writes.len() - 1
     }
@@ -124,14 +125,16 @@ impl Ledger {
 
     /// Notes what a node has applied.
     pub(super) fn commit(&mut self, store: &Store) {
-        let (timeline, applied) = (store.identity().timeline, store.tree().applied());
+        let timeline = store.identity().timeline;
+        let applied = store.tree().applied();
         for write in
             self.writes.iter_mut().filter(|w| w.timeline == timeline && w.committed_us.or(w.settled_us).is_none())
         {
             if write.is_in(store) {
                 write.committed_us = Some(now_us());
             } else if write.at.epoch < applied.epoch {
-                (write.is_truncated, write.settled_us) = (true, Some(now_us()));
+                write.is_truncated = true;
+                write.settled_us = Some(now_us());
                 let next = store.tree().epoch_history().into_iter().find(|(epoch, _)| *epoch > write.at.epoch);
                 let began = next.and_then(|(_, lsn)| store.tree().epoch_start_after(lsn.prev()));
                 write.truncated_us = began.map_or(0, |(_, ts)| ts.0);

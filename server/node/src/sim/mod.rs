@@ -83,10 +83,12 @@ fn play_seeds(count: u64, story: impl AsyncFn(&Arc<World>)) {
 
 #[test]
 fn random_disasters_are_survived_and_judged_truly() {
-    let (mut count, mut time) = (0, Duration::ZERO);
+    let mut count = 0;
+    let mut time = Duration::ZERO;
     for seed in seeds::chosen(1..=FIXED_SEEDS) {
         let outcome = run(seed, random::story);
-        (count, time) = (count + 1, time + outcome.time);
+        count = count + 1;
+        time = time + outcome.time;
         seeds::passed(seed, outcome.result());
     }
     println!("{count} stories of {} simulated seconds", time.as_secs());

@@ -126,7 +126,8 @@ impl Transport for Network {
         request: CheckpointRequest,
     ) -> Result<Stream<CheckpointPart>, TransportError> {
         let served = self.call(addr, async move |to| to.driver.serve_checkpoint(request).await).await;
-        let (parts, own) = (served.map_err(|e| failed(addr, e))?.map_err(|why| failed(addr, why))?, addr.to_owned());
+        let parts = served.map_err(|e| failed(addr, e))?.map_err(|why| failed(addr, why))?;
+        let own = addr.to_owned();
         Ok(self.carry(addr, parts, move |part| part.map_err(|why| failed(&own, why))))
     }
 

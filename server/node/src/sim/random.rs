@@ -51,7 +51,8 @@ pub(super) async fn story(w: &Arc<World>) {
             w.until_evidence(&story.nodes).await;
         }
         w.check_stored_verdicts(&story.url, story.recent_us).await;
-        (story.recent_us, story.evidence_us) = (now_us(), now_us());
+        story.recent_us = now_us();
+        story.evidence_us = now_us();
         story.set_mode(&MODES).await;
         story.work().await;
         Box::pin(story.episode()).await;
@@ -117,7 +118,8 @@ impl Story<'_> {
 
     /// Restores in the other region. Returns the old nodes.
     async fn replace(&mut self, target: Target<'_>) -> Vec<u64> {
-        let (new, failed_us) = (self.other_region(), self.w.begin_outage().filter(|_| chance(70)));
+        let new = self.other_region();
+        let failed_us = self.w.begin_outage().filter(|_| chance(70));
         self.w.rest();
         self.w.replace(&new, RestoreArgs { url: &self.url, target, failed_us, ..LATEST }, chance(70)).await;
         self.recent_us = now_us();
@@ -125,7 +127,9 @@ impl Story<'_> {
     }
 
     async fn lose_region(&mut self) {
-        let (w, goes_on, lost_at) = (self.w, chance(50), sim::now());
+        let w = self.w;
+        let goes_on = chance(50);
+        let lost_at = sim::now();
         w.begin_outage();
         if goes_on {
             w.set_cut_off(&self.nodes, true)
@@ -187,7 +191,8 @@ impl Story<'_> {
     }
 
     async fn change_bucket(&mut self) {
-        let (w, new) = (self.w, format!("s3://moved/{}", sim::now().as_secs()));
+        let w = self.w;
+        let new = format!("s3://moved/{}", sim::now().as_secs());
         *w.bucket(&new).behavior.lock() = *w.bucket(&self.url).behavior.lock();
         if chance(70) {
             w.copy(&self.url, &new).await.expect("false alarm: backup copy");
@@ -220,7 +225,8 @@ impl Story<'_> {
 
     /// Starts a trial with the files of production. The operator may forget `--new-cluster`.
     async fn try_out(&self) {
-        let (w, trial) = (self.w, &self.other_region()[..1]);
+        let w = self.w;
+        let trial = &self.other_region()[..1];
         w.restore(trial[0], RestoreArgs { url: &self.url, new_cluster: chance(50), ..LATEST }).await;
         w.form(trial);
         w.put(trial, Ack::Committed).await;
@@ -239,7 +245,8 @@ impl Story<'_> {
 
     /// Restarts one node, each in turn, or all at once.
     async fn restart(&mut self) {
-        let (w, nodes) = (self.w, self.shuffled());
+        let w = self.w;
+        let nodes = self.shuffled();
         // In mode async, the loss of a disk would need an operator.
         self.set_mode(&MODES[..3]).await;
         for group in nodes.chunks(pick(&[1, 1, 3])).take(pick(&[1, 3])) {
@@ -258,7 +265,9 @@ impl Story<'_> {
 
     /// The primary hangs or loses its network, or its replicas hang.
     async fn disturb(&mut self) {
-        let (w, (primary, replicas), time) = (self.w, self.nodes.split_at(1), secs(pick(&[3, 45, 100])));
+        let w = self.w;
+        let (primary, replicas) = self.nodes.split_at(1);
+        let time = secs(pick(&[3, 45, 100]));
         match sim::below(3) {
             0 => w.pause(primary, time).await,
             1 => w.pause(replicas, time).await,
@@ -283,7 +292,8 @@ impl Story<'_> {
     }
 
     async fn set_disk_back(&mut self) {
-        let (w, nodes) = (self.w, &self.nodes);
+        let w = self.w;
+        let nodes = &self.nodes;
         let image = w.image(nodes[0]);
         self.work().await;
         w.archived(nodes).await;
@@ -300,7 +310,8 @@ impl Story<'_> {
         delay(secs(5)).await;
         w.promote(nodes, &[], None).await;
         // If the node has led meanwhile, it needs a base backup of its own, which a dead prune delays.
-        let (promoted_us, base) = (now_us(), || w.live(nodes[0])?.node.archive.sessions.bases().start().cloned());
+        let promoted_us = now_us();
+        let base = || w.live(nodes[0])?.node.archive.sessions.bases().start().cloned();
         let own = RestoreArgs { url: &self.url, timeline: w.timeline(nodes[0]), ..LATEST };
         if w.within(secs(55), base).await.is_none() && w.try_restore(own).await.is_err() {
             w.until("a base backup", base).await;
@@ -310,7 +321,8 @@ impl Story<'_> {
     }
 
     async fn lose_majority(&mut self) {
-        let (w, nodes) = (self.w, self.shuffled());
+        let w = self.w;
+        let nodes = self.shuffled();
         // In mode async, a surviving primary would need no promotion.
         if w.primary(&nodes) == Some(nodes[2]) {
             self.set_mode(&MODES[..3]).await;

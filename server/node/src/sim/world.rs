@@ -115,9 +115,8 @@ impl Machine {
     fn new() -> Self {
         let process = Process::new("", || ());
         process.kill();
-        let (settings, stop) = Default::default();
         Self {
-            settings,
+            settings: Default::default(),
             fs: new_disk(),
             default_log_limit: 1 << 30,
             disk_latency: ms(2),
@@ -127,7 +126,7 @@ impl Machine {
             exit: None,
             live: None,
             for_peers: None,
-            stop,
+            stop: Default::default(),
             signaled_at: None,
             must_be_archived: None,
         }
@@ -136,14 +135,13 @@ impl Machine {
 
 impl World {
     pub(super) fn new() -> Arc<Self> {
-        let (machines, buckets, ledger, load, local_acks, steps) = Default::default();
         let world = Arc::new(Self {
-            machines,
-            buckets,
-            ledger,
-            load,
-            local_acks,
-            steps,
+            machines: Default::default(),
+            buckets: Default::default(),
+            ledger: Default::default(),
+            load: Default::default(),
+            local_acks: Default::default(),
+            steps: Default::default(),
             outside: Process::new("outside", || ()),
         });
         world.outside.spawn(Arc::clone(&world).run_clients());
@@ -160,7 +158,8 @@ impl World {
     /// Adds a line to the story that a failure prints.
     pub(super) fn tell(&self, step: impl Display) {
         tracing::info!("== {step}");
-        let (minutes, seconds) = (sim::now().as_secs() / 60, sim::now().as_secs_f64() % 60.0);
+        let minutes = sim::now().as_secs() / 60;
+        let seconds = sim::now().as_secs_f64() % 60.0;
         self.steps.lock().push(format!("{:02}:{:02}:{seconds:04.1} {step}", minutes / 60, minutes % 60));
     }
 
@@ -238,11 +237,14 @@ impl World {
     }
 
     fn start_process(self: &Arc<Self>, n: u64, restart: Option<RestartReason>) {
-        let (world, process, stop) =
-            (Arc::clone(self), Process::new(format!("node {n}"), || ()), CancellationToken::new());
+        let world = Arc::clone(self);
+        let process = Process::new(format!("node {n}"), || ());
+        let stop = CancellationToken::new();
         let mut machine = self.machine(n);
         process.set_disk_latency(machine.disk_latency);
-        (machine.process, machine.stop, machine.exit) = (Arc::clone(&process), stop.clone(), None);
+        machine.process = Arc::clone(&process);
+        machine.stop = stop.clone();
+        machine.exit = None;
         machine.signaled_at = None;
         machine.must_be_archived = None;
         process.spawn(async move {
@@ -267,7 +269,8 @@ impl World {
         restart: Option<RestartReason>,
         stop: &CancellationToken,
     ) -> anyhow::Result<NodeExit> {
-        let (mut config, env) = (self.config(n), self.boot(n));
+        let mut config = self.config(n);
+        let env = self.boot(n);
         let network = Arc::new(Network { world: Arc::clone(self), from: n, env: env.clone() });
         let host = Host {
             env,
@@ -295,7 +298,8 @@ impl World {
         self.machine(n).for_peers = Some(live.clone());
         mainstay_tasks::spawn(Arc::clone(self).note_commits(Arc::clone(&live.driver)));
         mainstay_tasks::spawn(Arc::clone(self).note_confirmations(live.clone()));
-        let (world, end) = (Arc::clone(self), running.end.clone());
+        let world = Arc::clone(self);
+        let end = running.end.clone();
         let ports = mainstay_tasks::spawn(async move {
             end.cancelled().await;
             world.machine(n).live = None;
@@ -368,7 +372,8 @@ impl World {
     pub(super) fn replace_disk(&self, n: u64, fs: Arc<SimFs>) {
         self.end_process(n);
         let mut machine = self.machine(n);
-        (machine.fs, machine.is_off) = (fs, false);
+        machine.fs = fs;
+        machine.is_off = false;
     }
 
     /// Lets processes hang for a time, as in the migration of a virtual machine.

@@ -64,7 +64,8 @@ pub(super) async fn run(
             None if args.instant => format!("{download} until the running node has downloaded everything"),
             None => format!("{download} to download"),
         };
-        let (rate, latency) = (size::bytes(reading.download_rate as u64), reading.speed.latency.as_millis());
+        let rate = size::bytes(reading.download_rate as u64);
+        let latency = reading.speed.latency.as_millis();
         format!(
             "{plan}\n  estimate  {estimate}; the repository delivers {rate}/s, and takes {latency} ms a request\n\
              nothing was restored (dry run)"

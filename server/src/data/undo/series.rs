@@ -36,7 +36,8 @@ impl<'a> EarlierWrites<'a> {
         let Some(lsn) = self.find().await? else { return Ok(None) };
         let found = self.read_whole(lsn).await?;
         if let Some(write) = &found {
-            (self.series.first, self.scope) = (deletes(write), scope(write, self.selected));
+            self.series.first = deletes(write);
+            self.scope = scope(write, self.selected);
         }
         Ok(found)
     }
@@ -47,14 +48,16 @@ impl<'a> EarlierWrites<'a> {
     }
 
     async fn find(&mut self) -> Result<Option<u64>> {
-        let (mut upto, mut window) = (self.series.first.lsn.0 - 1, WINDOW_FIRST);
+        let mut upto = self.series.first.lsn.0 - 1;
+        let mut window = WINDOW_FIRST;
         let mut lowest = self.first.unwrap_or_else(|| upto.saturating_sub(RECORDS_MAX)).max(1);
         let mut is_adjacent = true;
         while lowest <= upto && self.series.open_since().is_some() {
             let from = upto.saturating_sub(window - 1).max(lowest);
             let writes = match self.read(from, upto).await {
                 Err(e) if is_log_gone(&e) || is_gap(&e) => {
-                    (lowest, window) = (from + 1, (upto - from).div_ceil(2).max(1));
+                    lowest = from + 1;
+                    window = (upto - from).div_ceil(2).max(1);
                     continue;
                 }
                 writes => writes?,
@@ -74,7 +77,8 @@ impl<'a> EarlierWrites<'a> {
                     return Ok(Some(write.lsn.0));
                 }
             }
-            (upto, window) = (from - 1, (window * 8).min(WINDOW_MAX));
+            upto = from - 1;
+            window = (window * 8).min(WINDOW_MAX);
         }
         Ok(None)
     }

@@ -48,7 +48,8 @@ impl BackupSummary {
             let text = settings.values.get(path).map_or(default_text(path), String::as_str);
             Some(if settings.unapplied.contains(path) || text == "all" { "" } else { text })
         };
-        let (error, covered) = (covered.as_ref().err().map(ToString::to_string), covered.unwrap_or_default());
+        let error = covered.as_ref().err().map(ToString::to_string);
+        let covered = covered.unwrap_or_default();
         let base = latest.as_ref().map(|latest| BaseInfo::from(&latest.base)).or_else(|| covered.bases.last().cloned());
         Self {
             data_bytes: base.as_ref().map(|base| base.bytes),

@@ -62,7 +62,9 @@ pub(super) fn draw(
         let missed = |step: &SpanTotals| (0.0, height(step, track(step).missed_us.max(track(step).unrestorable_us)));
         for (range, color) in [(&unknown as &dyn Fn(&SpanTotals) -> (f64, f64), GRAY), (&missed, PINK)] {
             chart.draw_series(period.steps.chunk_by(|a, b| range(a) == range(b)).filter_map(|steps| {
-                let (first, last, (low, high)) = (steps.first()?, steps.last()?, range(steps.first()?));
+                let first = steps.first()?;
+                let last = steps.last()?;
+                let (low, high) = range(steps.first()?);
                 (low < high).then(|| Rectangle::new([(x(first.from_us), low), (x(last.to_us), high)], color.filled()))
             }))?;
         }

@@ -104,7 +104,8 @@ fn shares_disk(nodes: &[DiagnoseResponse], repository: &Repository) -> Option<bo
 
 pub(crate) async fn run(global: &GlobalArgs, args: ReportArgs) -> anyhow::Result<Exit> {
     let made_us = time::now_us();
-    let (from_us, to_us) = (args.since, args.until.unwrap_or(u64::MAX).min(made_us));
+    let from_us = args.since;
+    let to_us = args.until.unwrap_or(u64::MAX).min(made_us);
     if from_us >= to_us {
         return Err(usage("--since must be in the past, and earlier than --until"));
     }

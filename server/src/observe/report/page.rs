@@ -197,7 +197,8 @@ pub(super) fn period(p: &PeriodReport) -> String {
 pub(super) fn short_period(p: &PeriodReport, request: PeriodRequest) -> Option<String> {
     const DAY_MS: u64 = 86_400_000;
     let length = |ms: u64| if ms < 2 * DAY_MS { millis(ms) } else { counted(ms / DAY_MS, "day") };
-    let (covered_ms, requested_ms) = ((p.to_us - p.from_us) / 1000, (request.to_us - request.from_us) / 1000);
+    let covered_ms = (p.to_us - p.from_us) / 1000;
+    let requested_ms = (request.to_us - request.from_us) / 1000;
     (p.from_us.saturating_sub(request.from_us) / 1000 > requested_ms / 10).then(|| {
         format!(
             "This report covers only {} of the requested {}. It says nothing about the time before the backups began.",

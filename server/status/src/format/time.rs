@@ -97,7 +97,8 @@ fn precision_us(text: &str) -> u64 {
         return if rest.contains(':') { after(decimals) } else { 60 * SECOND };
     }
     if let Some(span) = mainstay_backup::duration::span(text) {
-        let (hours, days) = (span.get_hours().into(), (span.get_days() + span.get_weeks()).into());
+        let hours = span.get_hours().into();
+        let days = (span.get_days() + span.get_weeks()).into();
         let units = [
             (span.get_milliseconds(), 0),
             (span.get_seconds(), 1),

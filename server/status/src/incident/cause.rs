@@ -138,7 +138,8 @@ fn own_account(events: &[MergedEvent], old: PrimaryTenure) -> Option<(Cause, &Me
 
 fn failover(events: &[MergedEvent], old: PrimaryTenure, new: PrimaryTenure) -> Failover {
     let find = |kind| events.iter().find(|e| is(e, kind) && epoch(e) == Some(old.epoch));
-    let (gone, asked) = (find(Kind::PrimaryGone), find(Kind::AskedToTakeOver));
+    let gone = find(Kind::PrimaryGone);
+    let asked = find(Kind::AskedToTakeOver);
     let is_at_start = |e: &MergedEvent| e.nodes.contains(&new.node) && e.time_us.abs_diff(new.from_us) < SLACK_US;
     let promoted = events.iter().find(|e| is(e, Kind::PromotedWithLoss) && is_at_start(e));
     let own = own_account(events, old);
@@ -223,8 +224,10 @@ mod tests {
         let events = terms.iter().chain(lines).map(|line| {
             let mut words = line.splitn(4, ' ');
             let mut next = || words.next().unwrap_or_default().to_owned();
-            let (second, node): (u64, u64) = (next().parse().unwrap(), next().parse().unwrap());
-            let (event, level) = (next(), crate::events::Level::Info);
+            let second: u64 = next().parse().unwrap();
+            let node: u64 = next().parse().unwrap();
+            let event = next();
+            let level = crate::events::Level::Info;
             let details = serde_json::from_str(&format!("{{{}}}", next().replace('\'', "\""))).unwrap();
             Event { time_us: second * 1_000_000, node, event, text: String::new(), level, details }
         });

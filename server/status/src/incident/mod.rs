@@ -174,7 +174,8 @@ fn interruptions(facts: &IncidentFacts) -> Vec<Interruption> {
         })
     });
     let recovered = facts.recoveries.iter().filter_map(|r| {
-        let (from_us, end_us) = (r.record.outage_from_us()?, r.record.outage_to_us());
+        let from_us = r.record.outage_from_us()?;
+        let end_us = r.record.outage_to_us();
         let what = r.what();
         Some(Interruption {
             from_us,
@@ -248,7 +249,8 @@ impl fmt::Display for IncidentReport {
             utc_seconds(self.to_us),
             self.cluster
         )?;
-        let (n, total) = (self.interruptions.len(), millis_up(self.measured_ms));
+        let n = self.interruptions.len();
+        let total = millis_up(self.measured_ms);
         let count = counted(n, "interruption");
         let clients = match (n, self.is_complete() && self.doubtful_us.is_empty()) {
             (0, true) => "The nodes report no time in which clients could not write.".to_owned(),

@@ -106,7 +106,8 @@ fn remote_text(r: &RemoteTableFacts, transfer: Option<(u64, u64)>) -> String {
 
 /// Checks that a standby has what is archived, and that a cluster still archives there.
 fn following(addr: &str, node: &NodeFacts, standby: &StandbyFacts) -> Option<Finding> {
-    let (id, url) = (node.id, &standby.repository);
+    let id = node.id;
+    let url = &standby.repository;
     let behind = |what: &str| Some(Finding::new(Kind::StandbyBehind, format!("standby {id}: {what}")));
     let command = format!("`mainstay cluster follow-successor --node {addr}`");
     match (&standby.error, standby.lag_ms) {

@@ -165,7 +165,8 @@ fn backlog(archive: &ArchiveFacts, is_behind: bool) -> Option<Finding> {
 /// Warns before `recovery.rpo` is violated.
 fn lag(archive: &ArchiveFacts) -> Option<Finding> {
     let behind = |ms| format!("archive: {} behind", size::millis(ms));
-    let (lag_ms, exposure_ms) = (archive.repository.lag_ms, archive.exposure_ms());
+    let lag_ms = archive.repository.lag_ms;
+    let exposure_ms = archive.exposure_ms();
     let at_risk = exposure_ms.or(lag_ms).zip(archive.rpo_ms).filter(|(ms, rpo)| *ms > rpo / 2).map(|(ms, rpo)| {
         Finding::new(
             Kind::RpoAtRisk,

@@ -113,8 +113,10 @@ fn behind(facts: &mut ClusterFacts, lag_ms: Option<u64>, survived: u32) {
 fn witness(facts: &mut ClusterFacts, is_reached: bool) {
     let p = primary(facts);
     p.replicas.pop();
-    (p.mode, p.tolerated_failures) = (Some(Mode::Sync), is_reached.into());
-    (p.members[2].part, p.members[2].caught_up) = (Some(Part::Witness), is_reached);
+    p.mode = Some(Mode::Sync);
+    p.tolerated_failures = is_reached.into();
+    p.members[2].part = Some(Part::Witness);
+    p.members[2].caught_up = is_reached;
 }
 
 /// Each letter is the zone of a node, and a capital is a witness. The nodes after `+` are spares.
@@ -128,9 +130,11 @@ pub(crate) fn in_zones<'a>(
     let (voters, spares) = layout.split_once('+').unwrap_or((layout, ""));
     let voters = voters.chars().map(|zone| (zone, if zone.is_uppercase() { Part::Witness } else { Part::Voter }));
     for (m, (zone, part)) in p.members.iter_mut().zip(voters.chain(spares.chars().map(|zone| (zone, Part::Spare)))) {
-        (m.zone, m.part) = (Some(zone.to_lowercase().to_string()), Some(part));
+        m.zone = Some(zone.to_lowercase().to_string());
+        m.part = Some(part);
     }
-    (p.mode, p.min_in_sync) = (Some(mode), Some(min_in_sync));
+    p.mode = Some(mode);
+    p.min_in_sync = Some(min_in_sync);
     let survival = SurvivalFacts::healthy(p.rule().unwrap());
     p.if_lost = survival.zones().map(|(zone, cost)| (FailureDomain::Zone(zone.into()), cost)).collect();
     p
@@ -138,7 +142,8 @@ pub(crate) fn in_zones<'a>(
 
 fn bound(facts: &mut ClusterFacts, automatic: bool, survived: u32) -> &mut v1::BoundedLoss {
     let p = primary(facts);
-    (p.mode, p.tolerated_failures) = (Some(Mode::Async), 0);
+    p.mode = Some(Mode::Async);
+    p.tolerated_failures = 0;
     let max_lag = Some(v1::MaxLag { ms: 1000, bytes: 0 });
     p.bound.insert(v1::BoundedLoss { max_lag, automatic, tolerated_failures: survived, holds_writes: false })
 }
@@ -149,7 +154,9 @@ fn remote() -> RemoteTableFacts {
 
 /// Makes the only node a standby that keeps up.
 fn standby(facts: &mut ClusterFacts) -> &mut StandbyFacts {
-    let (lag_ms, silent_ms, silent_max_ms) = (Some(500), Some(61_000), Some(61_000));
+    let lag_ms = Some(500);
+    let silent_ms = Some(61_000);
+    let silent_max_ms = Some(61_000);
     let role = &mut node(facts, 1).role;
     *role = Role::Standby(StandbyFacts {
         repository: "s3://r".into(),
@@ -381,7 +388,8 @@ fn only_the_newest_primary_speaks_for_the_cluster() {
     let mut fenced = primary(&mut facts).clone();
     fenced.is_degraded = true;
     let old = node(&mut facts, 3);
-    (old.role, old.epoch) = (Role::Primary(Box::new(fenced)), 1);
+    old.role = Role::Primary(Box::new(fenced));
+    old.epoch = 1;
     assert_eq!(judge(&facts), []);
     assert_eq!(judge_node(node(&mut facts, 3))[0].kind, Kind::Degraded);
 }

@@ -13,7 +13,9 @@ const TIME_DIFFERS_MS: u64 = 5000;
 pub(super) fn findings(p: &PrimaryFacts) -> Vec<Finding> {
     let mut out = Vec::new();
     if let Some(c) = p.clocks.filter(|c| c.difference_ms > CLOCKS_DIFFER_MS) {
-        let (ahead, behind, difference) = (c.ahead, c.behind, size::millis(c.difference_ms));
+        let ahead = c.ahead;
+        let behind = c.behind;
+        let difference = size::millis(c.difference_ms);
         let text =
             format!("the clock of node {ahead} is {difference} ahead of that of node {behind}; synchronize them");
         out.push(Finding::new(Kind::ClocksDiffer, text));

@@ -60,15 +60,19 @@ fn gain(old: &CommitRule, new: &CommitRule) -> &'static str {
 /// returned (R30).
 fn misplaced_votes(p: &PrimaryFacts, present: &CommitRule) -> Option<Finding> {
     let ready = spares::ready(p);
-    let (mut rule, mut best) = (present.clone(), present.clone());
-    let (mut commands, mut needed) = (Vec::new(), 0);
+    let mut rule = present.clone();
+    let mut best = present.clone();
+    let mut commands = Vec::new();
+    let mut needed = 0;
     while let Some((voter, spare)) = next_move(&rule, &ready) {
         rule.members.retain(|m| m.node.0 != voter);
         rule.members.iter_mut().filter(|m| m.node.0 == spare).for_each(|m| m.part = Part::Voter);
         commands.push(format!("`mainstay cluster replace {voter} --with {spare}`"));
-        let (new, old) = (worst(&rule), worst(&best));
+        let new = worst(&rule);
+        let old = worst(&best);
         if is_better(&[new], &[old]) || new == old && commits_in_one_zone(&best) && !commits_in_one_zone(&rule) {
-            (best, needed) = (rule.clone(), commands.len());
+            best = rule.clone();
+            needed = commands.len();
         }
     }
     let commands = commands[..needed].join(" and ");

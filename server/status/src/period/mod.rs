@@ -44,8 +44,10 @@ pub fn entry(event: &Event) -> Option<ReportEvent> {
         Kind::RoleChanged => format!("node {node} became the primary, and does not know how long writes had waited"),
         _ => event.text.replace("this node", &format!("node {node}")).chars().take(TEXT_CHARS_MAX).collect(),
     };
-    let (rpo_ms, rto_ms) = (details.loss_ms, details.took_ms.or(details.interrupted_ms));
-    let (epoch, is_only_listed) = (details.epoch, details.is_only_listed);
+    let rpo_ms = details.loss_ms;
+    let rto_ms = details.took_ms.or(details.interrupted_ms);
+    let epoch = details.epoch;
+    let is_only_listed = details.is_only_listed;
     Some(ReportEvent { time_us, node, event: event.event.clone(), text, epoch, rpo_ms, rto_ms, is_only_listed })
 }
 
@@ -175,7 +177,8 @@ impl PeriodReport {
 fn outages<'a>(recoveries: &'a [RecoverySummary], exposure: &[Interval], to_us: u64) -> Vec<Outage<'a>> {
     let next = recoveries.iter().skip(1).map(|next| next.record.began_us).chain([to_us]);
     let outage = |(recovery, next_us): (&'a RecoverySummary, u64)| {
-        let (record, earliest_us) = (&recovery.record, recovery.start_us());
+        let record = &recovery.record;
+        let earliest_us = recovery.start_us();
         // The old cluster has worked for as long as it has left evidence. So a later failure takes no verdict back.
         let later = within(exposure, earliest_us, record.began_us).filter(|_| record.failed_us.is_none());
         let is_proof = |i: &Interval| i.state == State::Measured && !i.is_upper_bound;
@@ -298,7 +301,8 @@ mod tests {
 
     #[test]
     fn only_a_period_that_is_proved_throughout_is_met() {
-        let (all, around) = (|| vec![good(0, 1000)], || vec![good(0, 500), good(572, 1000)]);
+        let all = || vec![good(0, 1000)];
+        let around = || vec![good(0, 500), good(572, 1000)];
         let and = |other| vec![good(0, 1000), other];
         let listed = |entry| vec![ReportEvent { is_only_listed: true, ..entry }];
         let lagging = || vec![span(0, 500, State::Measured, 9000), good(501, 1000)];

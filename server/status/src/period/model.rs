@@ -92,7 +92,8 @@ impl World {
     fn new(seed: u64) -> Self {
         let rng = SeededRng::new(seed);
         let pick = |all: &[u64]| all[rng.below(all.len() as u64) as usize];
-        let (rpo_ms, rto_ms) = (pick(&[2000, 4000, 10_000, 60_000]), pick(&[60_000, 300_000]));
+        let rpo_ms = pick(&[2000, 4000, 10_000, 60_000]);
+        let rto_ms = pick(&[60_000, 300_000]);
         let store_clock = (pick(&[0, 0, 7 * S]), pick(&[1, S]));
         let mut this = Self {
             rng,
@@ -170,7 +171,8 @@ impl World {
         self.primary.as_mut().unwrap().recorder.close(oldest_us, self.now);
         self.primary.as_mut().unwrap().recorder.pause();
         self.upload_records(Recorder::has_records);
-        (self.primary, self.is_writing) = (None, was_writing);
+        self.primary = None;
+        self.is_writing = was_writing;
     }
 
     fn pass(&mut self, us: u64) {
@@ -200,8 +202,11 @@ impl World {
     }
 
     fn archive(&mut self) {
-        let (now, written_us, (took_us, most)) = (self.now, self.store_time(), self.bandwidth);
-        let (primary, timeline) = (self.primary.as_mut().unwrap(), self.timelines.last_mut().unwrap());
+        let now = self.now;
+        let written_us = self.store_time();
+        let (took_us, most) = self.bandwidth;
+        let primary = self.primary.as_mut().unwrap();
+        let timeline = self.timelines.last_mut().unwrap();
         let waiting = timeline.log.len() - timeline.archived;
         match primary.upload {
             None if waiting > 0 && now >= primary.next_upload_us => {
@@ -209,10 +214,12 @@ impl World {
             }
             Some((end_us, count)) if now >= end_us && self.is_bucket_up => {
                 let records = &timeline.log[timeline.archived..][..count];
-                let (first_us, last_us) = (records[0].0, records[count - 1].0);
+                let first_us = records[0].0;
+                let last_us = records[count - 1].0;
                 let prev_us = timeline.archived.checked_sub(1).map(|at| timeline.log[at].0);
                 let write_us = records.iter().find(|(_, is_write)| *is_write).map(|(us, _)| *us);
-                let (prev, first_write) = (prev_us.map(CommitTs), write_us.map(CommitTs));
+                let prev = prev_us.map(CommitTs);
+                let first_write = write_us.map(CommitTs);
                 primary.recorder.confirm(
                     ConfirmedUpload { prev, first: CommitTs(first_us), last: CommitTs(last_us), first_write },
                     now,
@@ -228,7 +235,8 @@ impl World {
                 });
                 timeline.archived += count;
                 timeline.base_us.get_or_insert(now);
-                (primary.upload, primary.next_upload_us) = (None, if count < waiting { 0 } else { now + S });
+                primary.upload = None;
+                primary.next_upload_us = if count < waiting { 0 } else { now + S };
             }
             _ => {}
         }
@@ -236,7 +244,8 @@ impl World {
 
     /// One audit finds damage, and the next one, a few seconds later, finds it repaired.
     fn audit(&mut self) {
-        let (now, is_damaged) = (self.now, self.is_damaged());
+        let now = self.now;
+        let is_damaged = self.is_damaged();
         let primary = self.primary.as_mut().unwrap();
         if now < primary.next_audit_us || !self.is_bucket_up {
             return;
@@ -247,7 +256,8 @@ impl World {
             self.ledger.damage.last_mut().unwrap().1 = now;
         } else if is_damaged {
             primary.recorder.damaged(self.intact_us, now, now);
-            (self.found_us, primary.next_audit_us) = (Some(now), now + 3 * S);
+            self.found_us = Some(now);
+            primary.next_audit_us = now + 3 * S;
             return self.observe();
         }
         self.intact_us = now;
@@ -287,11 +297,15 @@ impl World {
 
     /// All nodes are lost. With `is_rollback`, the operator restores an earlier moment. The first tries may be given up.
     fn disaster(&mut self, is_rollback: bool) {
-        let (failed_us, old) = (self.now, self.timelines.len() - 1);
+        let failed_us = self.now;
+        let old = self.timelines.len() - 1;
         self.ledger.exposed.extend(self.oldest_exposed().map(|us| (us, failed_us)));
-        (self.primary, self.is_bucket_up, self.is_writing) = (None, true, false);
+        self.primary = None;
+        self.is_bucket_up = true;
+        self.is_writing = false;
         let Timeline { log, archived, .. } = &self.timelines[old];
-        let (log, archived) = (log.clone(), *archived);
+        let log = log.clone();
+        let archived = *archived;
         let mut is_typed = self.pick(&[true, false]);
         for is_last in self.pick(&[&[true][..], &[true], &[false, true], &[false, false, true]]) {
             self.pass(self.pick(&[S, 20 * S, 100 * S]));
@@ -313,7 +327,8 @@ impl World {
                 ..Recovery::default()
             };
             self.pass(self.pick(&[S, 10 * S]));
-            (recovery.ended_us, recovery.serving_us) = (self.now, self.now);
+            recovery.ended_us = self.now;
+            recovery.serving_us = self.now;
             self.timelines.push(Timeline { began_us: self.now, ..Timeline::default() });
             self.start();
             self.pass(S);
@@ -334,7 +349,8 @@ impl World {
             recovery.ready_us = (*is_last || self.pick(&[true, false])).then_some(self.now);
             if *is_last {
                 let lost: Vec<_> = log[kept..].iter().filter(|(_, is_write)| *is_write).collect();
-                let (lost_us, lost_writes) = (lost.first().map_or(0, |(us, _)| failed_us - us), lost.len() as u64);
+                let lost_us = lost.first().map_or(0, |(us, _)| failed_us - us);
+                let lost_writes = lost.len() as u64;
                 let last_sign_us = log[archived - 1].0;
                 self.ledger.outages.push(Outage { last_sign_us, failed_us, ended_us: self.now, lost_us, lost_writes });
                 self.append(true);
@@ -424,7 +440,8 @@ impl World {
         if asks_node {
             self.observe();
         }
-        let (mut history, to_us) = (self.known(asks_node), until_us.unwrap_or(self.now));
+        let mut history = self.known(asks_node);
+        let to_us = until_us.unwrap_or(self.now);
         history.extend(self.log_proof(&history, from_us, to_us));
         let request = PeriodRequest { from_us, to_us, ends_now: until_us.is_none(), created_us: START };
         PeriodReport::new(request, history, collect(self.recoveries.clone(), []))
@@ -446,7 +463,8 @@ impl World {
             [rpo, outages(start).any(|o| o.ended_us - o.failed_us > self.rto_ms * 1000)]
         };
         // A report cannot tell the time since the last sign of life from the outage after it.
-        let (certain, possible) = (misses(|o| o.failed_us), misses(|o| o.last_sign_us));
+        let certain = misses(|o| o.failed_us);
+        let possible = misses(|o| o.last_sign_us);
         for (at, outcome) in [&period.rpo, &period.rto].into_iter().enumerate() {
             match outcome.is_met {
                 Some(true) if certain[at] || is_known_damage => {
@@ -486,9 +504,11 @@ impl World {
 
 #[test]
 fn a_report_agrees_with_the_ledger() {
-    let (mut tally, mut histories) = (BTreeMap::new(), 0);
+    let mut tally = BTreeMap::new();
+    let mut histories = 0;
     for seed in seeds::chosen(0..HISTORIES) {
-        let (mut world, has_faults) = (World::new(seed), seed % 4 > 0);
+        let mut world = World::new(seed);
+        let has_faults = seed % 4 > 0;
         histories += 1;
         for _ in 0..20 {
             world.play(has_faults);

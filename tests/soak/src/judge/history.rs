@@ -90,7 +90,8 @@ mod tests {
 
     /// Plays accesses one after the other, each with whether it was answered. The register has the value `last` at the end.
     fn is_right(accesses: &[(RegisterOp, bool)], last: u64) -> bool {
-        let (key, now) = ("k/eu/register/1".to_owned(), Instant::now());
+        let key = "k/eu/register/1".to_owned();
+        let now = Instant::now();
         let call = |(&(access, is_answered), ago): (&(RegisterOp, bool), u64)| {
             let sent = now - Duration::from_millis(2 * ago);
             let answered = is_answered.then(|| sent + Duration::from_millis(1));

@@ -92,7 +92,8 @@ pub(crate) fn check_logs(world: &World) -> anyhow::Result<()> {
 
 /// Reads each cluster, when the linked ones have the same keys.
 async fn read_all(world: &World) -> anyhow::Result<Vec<Data>> {
-    let (mut all, mut problem) = (Vec::new(), None);
+    let mut all = Vec::new();
+    let mut problem = None;
     until(CATCH_UP_TIMEOUT, async || {
         all.clear();
         for cluster in &world.clusters {
@@ -113,7 +114,8 @@ async fn read_all(world: &World) -> anyhow::Result<Vec<Data>> {
 
 /// A watch that has not ended has rebuilt the keys.
 async fn check_watcher(cluster: &crate::cluster::Cluster, data: &Data) -> anyhow::Result<()> {
-    let (mut difference, mut data) = (None, data.clone());
+    let mut difference = None;
+    let mut data = data.clone();
     until(CATCH_UP_TIMEOUT, async || {
         let view = cluster.load.watcher.view();
         let view = view.filter(|(_, began)| !cluster.ledger.entries().is_excused(cluster.index, *began));

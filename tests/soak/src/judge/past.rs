@@ -45,7 +45,9 @@ impl RestorableMoment {
 impl Cluster {
     /// Notes the present moment as a `time`, an `lsn` or a restore `point`. Returns false if the repository does not get it.
     pub(crate) async fn mark(&mut self, kind: &str) -> anyhow::Result<bool> {
-        let (client, key, after) = (self.client(NodeRole::Member)?, self.load.new_key("mark"), Instant::now());
+        let client = self.client(NodeRole::Member)?;
+        let key = self.load.new_key("mark");
+        let after = Instant::now();
         // With this key, a restore that ends one record early has other keys.
         let number = self.ledger.send(self.index, vec![key.clone()], Change::Put("1".to_owned()));
         let Ok(written) = client.write(Write::new().put(&*key, "1").ack(Ack::Archived)).await else { return Ok(false) };

@@ -120,11 +120,13 @@ fn advised(text: &str) -> Vec<Step> {
 
 /// Takes the steps that `status` names until it is fine.
 async fn follow_advice(world: &mut World) -> anyhow::Result<()> {
-    let (mut taken, mut since) = (Vec::<(usize, Step)>::new(), Instant::now());
+    let mut taken = Vec::<(usize, Step)>::new();
+    let mut since = Instant::now();
     // For each cluster, the errors of the commands that were advised. They may name the next step.
     let mut errors = vec![String::new(); world.clusters.len()];
     loop {
-        let (mut complaints, mut steps) = (String::new(), Vec::new());
+        let mut complaints = String::new();
+        let mut steps = Vec::new();
         // A restored cluster may need the same steps again, and so may one whose steps have met frozen objects.
         let last_reset = taken.iter().rposition(|(_, step)| matches!(step, Step::Restore | Step::Thaw));
         let recent = &taken[last_reset.unwrap_or(0)..];
@@ -167,7 +169,9 @@ async fn examine(cluster: &mut Cluster, errors: &str) -> anyhow::Result<(String,
     let status = cluster.status().await?;
     let mut said = status.complaints();
     said += if said.is_empty() { "" } else { errors };
-    let (mut steps, mut for_nodes, mut for_all) = (Vec::new(), Vec::new(), said.clone());
+    let mut steps = Vec::new();
+    let mut for_nodes = Vec::new();
+    let mut for_all = said.clone();
     // An emptied node may have joined again between its removal and its end.
     let rejoined =
         cluster.on(NodeRole::Gone).filter(|node| node.is_spoiled && said.contains(&node.address(CLIENT_PORT)));

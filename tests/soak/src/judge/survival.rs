@@ -30,7 +30,8 @@ struct Shape<'a> {
 impl Shape<'_> {
     fn survives_one(&self) -> bool {
         let left = self.voters.saturating_sub(1);
-        let (is_quorum, is_sync) = (left * 2 > self.voters, left >= self.min_in_sync.max(1));
+        let is_quorum = left * 2 > self.voters;
+        let is_sync = left >= self.min_in_sync.max(1);
         let can_commit = match self.mode.split_once(':') {
             Some((_, replicas)) => replicas.parse().is_ok_and(|replicas: usize| left > replicas),
             None if self.mode == "sync" => is_sync,

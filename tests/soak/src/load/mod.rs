@@ -52,7 +52,8 @@ struct Clients {
 
 impl Load {
     pub(crate) fn new(name: &str, cluster: usize, ledger: &Arc<Ledger>) -> Self {
-        let (own, doors) = (format!("{PREFIX}{name}/"), watch::Sender::default());
+        let own = format!("{PREFIX}{name}/");
+        let doors = watch::Sender::default();
         let watcher = Watcher::start(doors.subscribe());
         let clients = Clients {
             own,
@@ -170,7 +171,8 @@ impl Clients {
 
     /// Deletes a key that was put.
     async fn delete(&self, clients: &ProtocolClients) {
-        let (key, kind) = (|a: &Attempt| a.keys[0].clone(), format!("{}put/", self.own));
+        let key = |a: &Attempt| a.keys[0].clone();
+        let kind = format!("{}put/", self.own);
         let chosen = {
             let entries = self.ledger.entries();
             let of_kind = || entries.attempts.iter().filter(|a| a.keys[0].starts_with(&kind));
@@ -283,7 +285,8 @@ pub(crate) async fn scan(client: &Client) -> mainstay_client::Result<(Data, u64)
 /// Reads all keys of the load as of `at_lsn`, where 0 means now. Returns them with the LSN of the read.
 pub(crate) async fn scan_at(client: &Client, at_lsn: u64) -> mainstay_client::Result<(Data, u64)> {
     let scan = Scan::prefix(PREFIX).read(ReadOptions { at_lsn, ..ReadOptions::default() });
-    let (mut entries, mut data) = (client.scan(scan).await?, Data::new());
+    let mut entries = client.scan(scan).await?;
+    let mut data = Data::new();
     while let Some(entry) = entries.next().await? {
         data.insert(text(&entry.key), text(&entry.value));
     }

@@ -67,7 +67,8 @@ impl Cluster {
         let Some(store) = store else { return Ok(false) };
         let Some(name) = damage::object(&store.bucket, prefix) else { return Ok(false) };
         let is_needed = store.harmed_at.is_none() && !self.may_be_pruned;
-        (store.harmed_at, store.is_damaged) = (Some(Instant::now()), true);
+        store.harmed_at = Some(Instant::now());
+        store.is_damaged = true;
         if is_needed && !store.fails {
             let bytes = || store.bucket.edit(|objects| objects.get(&name).map(|object| object.bytes.clone()));
             let damaged = bytes();

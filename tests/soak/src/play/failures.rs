@@ -168,7 +168,8 @@ impl Cluster {
 
     /// Scrubs the members that hide damage. Returns whether any has been scrubbed.
     pub(crate) async fn scrub(&mut self) -> anyhow::Result<bool> {
-        let (shell, mut is_any) = (self.shell(), false);
+        let shell = self.shell();
+        let mut is_any = false;
         for node in self.on(NodeRole::Member).filter(|node| node.hidden.is_some()) {
             let output = shell.run(&format!("scrub --node {} --timeout 3s", node.address(CLIENT_PORT))).await?;
             // 4 means that it has found damage.
@@ -284,12 +285,15 @@ impl World {
                     if hidden.is_none() {
                         continue;
                     }
-                    (node.hidden, cluster.was_damaged) = (node.hidden.max(hidden), true);
+                    node.hidden = node.hidden.max(hidden);
+                    cluster.was_damaged = true;
                 }
             }
-            (node.is_spoiled, happened) = (true, true);
+            node.is_spoiled = true;
+            happened = true;
         }
-        (cluster.is_harmed, cluster.failed_at) = (cluster.is_harmed || happened, Instant::now());
+        cluster.is_harmed = cluster.is_harmed || happened;
+        cluster.failed_at = Instant::now();
         let before_start = Instant::now();
         for id in ids {
             cluster.start_node(id, "", None)?;

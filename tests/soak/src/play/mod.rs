@@ -103,7 +103,8 @@ pub(crate) async fn play(story: &Story, binaries: &Arc<Binaries>) -> anyhow::Res
 
 impl World {
     pub(crate) fn note(&mut self, what: impl std::fmt::Display) {
-        let (seconds, time) = (self.began.elapsed().as_secs_f64(), jiff::Timestamp::now());
+        let seconds = self.began.elapsed().as_secs_f64();
+        let time = jiff::Timestamp::now();
         let _ = writeln!(self.trace, "{time:.1} {seconds:5.1}  {what}");
     }
 
@@ -118,7 +119,8 @@ impl World {
     async fn step(&mut self, line: &Line) -> anyhow::Result<bool> {
         match (line.verb(), line.word(1)) {
             ("cluster", name) => {
-                let (index, dir) = (self.clusters.len(), self.dir.join(name));
+                let index = self.clusters.len();
+                let dir = self.dir.join(name);
                 self.clusters.push(Cluster::new(line, index, dir, &self.binaries, &self.ledger));
                 self.clusters[index].start().await?;
             }

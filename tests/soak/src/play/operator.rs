@@ -45,7 +45,8 @@ impl World {
             finished??;
         }
         let cluster = &mut self.clusters[at];
-        let (shell, command) = (cluster.shell(), format!("{} --timeout 4s", words.join(" ").trim_end_matches('&')));
+        let shell = cluster.shell();
+        let command = format!("{} --timeout 4s", words.join(" ").trim_end_matches('&'));
         cluster.may_be_pruned |= line.has("prune");
         if line.has("&") {
             self.background.spawn(async move { shell.run(&command).await.map(drop) });
@@ -155,7 +156,8 @@ impl World {
     /// Starts an import. If it succeeds, all its records count as acknowledged.
     pub(super) fn import(&mut self, at: usize) -> anyhow::Result<()> {
         let cluster = &self.clusters[at];
-        let (prefix, value) = (cluster.load.new_key("import"), "x".repeat(100));
+        let prefix = cluster.load.new_key("import");
+        let value = "x".repeat(100);
         let keys: Vec<_> = (0..IMPORT_RECORDS).map(|n| format!("{prefix}/{n}")).collect();
         let file = cluster.dir.join(prefix.replace('/', "-") + ".jsonl");
         fs::write(
@@ -164,7 +166,8 @@ impl World {
         )?;
         let numbers: Vec<_> =
             keys.into_iter().map(|key| self.ledger.send(at, vec![key], Change::Put(value.clone()))).collect();
-        let (shell, ledger) = (cluster.shell(), std::sync::Arc::clone(&self.ledger));
+        let shell = cluster.shell();
+        let ledger = std::sync::Arc::clone(&self.ledger);
         self.background.spawn(async move {
             if shell.run(&format!("import {} --max-rate 30KiB", file.display())).await?.code == 0 {
                 numbers.into_iter().for_each(|number| ledger.answer(number, Outcome::acked("committed", 0)));
@@ -187,14 +190,16 @@ impl World {
         let mut flags = |from: usize, to: usize| {
             let cluster = &self.clusters[to];
             let proxy = |id| {
-                let (listen, node) = (format!("{}:0", cluster.ip(id)), format!("{}:{CLIENT_PORT}", cluster.ip(id)));
+                let listen = format!("{}:0", cluster.ip(id));
+                let node = format!("{}:{CLIENT_PORT}", cluster.ip(id));
                 self.between.add_proxy(&listen, move |_| Some(from as u32), to as u32, node)
             };
             let name = format!("--name {}", cluster.name());
             let addresses = (1..=NODES_MAX).map(proxy).collect::<anyhow::Result<Vec<_>>>()?;
             anyhow::Ok(if is_direct { name } else { format!("{name} --addresses {}", addresses.join(",")) })
         };
-        let (invite, join) = (flags(joining, inviting)?, flags(inviting, joining)?);
+        let invite = flags(joining, inviting)?;
+        let join = flags(inviting, joining)?;
         let file = self.dir.join("invitation");
         for attempts_left in (0..3).rev() {
             fs::write(&file, self.clusters[inviting].shell().must(&format!("link invite {invite}")).await?)?;
@@ -215,7 +220,8 @@ impl World {
         let partners = self.partners(at);
         for other in &partners {
             for (here, there) in [(at, *other), (*other, at)] {
-                let (name, other) = (self.clusters[here].name(), self.clusters[there].name());
+                let name = self.clusters[here].name();
+                let other = self.clusters[there].name();
                 self.run(here, &Line::parse(&format!("run {name} link remove {other} --yes"))).await?;
             }
         }
@@ -305,7 +311,9 @@ impl Cluster {
 
     /// Overwrites a key, and takes that back.
     pub(super) async fn undo(&mut self) -> anyhow::Result<bool> {
-        let (client, key, mut lsns) = (self.client(NodeRole::Member)?, self.load.new_key("undo"), Vec::new());
+        let client = self.client(NodeRole::Member)?;
+        let key = self.load.new_key("undo");
+        let mut lsns = Vec::new();
         let send = |value: &str| self.ledger.send(self.index, vec![key.clone()], Change::Put(value.to_owned()));
         for value in ["right", "wrong"] {
             let number = send(value);
@@ -337,7 +345,8 @@ impl Cluster {
         // A base backup does not read the tables that the repository has already.
         let store = self.repository.as_ref().filter(|store| !store.is_damaged);
         let Some((store, lsn)) = store.zip(created["lsn"].as_u64()) else { return Ok(()) };
-        let (url, data) = (store.url(), self.dir.join("trial"));
+        let url = store.url();
+        let data = self.dir.join("trial");
         let timeline = self.timelines.last().map(|timeline| format!("--timeline {timeline}")).unwrap_or_default();
         let words =
             format!("restore --repository {url} --data {} --to-lsn {lsn} {timeline} --prefix none", data.display());

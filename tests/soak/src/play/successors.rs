@@ -56,7 +56,8 @@ impl Cluster {
     ) -> anyhow::Result<Result<RestoredNode, String>> {
         let node = self.add_node("voter")?;
         node.side = NodeRole::Gone;
-        let (id, data) = (node.id, node.data());
+        let id = node.id;
+        let data = node.data();
         let flags = format!("--data {} {flags}", data.display());
         let store = self.store(is_from_copy).context("there is no repository")?;
         let output = match mark {

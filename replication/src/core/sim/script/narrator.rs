@@ -67,7 +67,8 @@ impl Narrator {
     }
 
     fn tell_changes(&mut self, w: &World, i: usize) {
-        let (log, core) = (w.nodes[i].disk.records(), w.core(i));
+        let log = w.nodes[i].disk.records();
+        let core = w.core(i);
         let leads = core.is_some_and(|core| matches!(core.role(), Role::Primary(_)));
         let early = core.filter(|core| core.rule().is_some_and(|rule| rule.max_lag().is_some()));
         let acknowledged = early.map_or(0, |core| core.acknowledged().lsn.0);
@@ -148,7 +149,8 @@ impl Narrator {
                 len => format!("{}×{len}", run[0].epoch),
             };
             let log = runs.map(run).collect::<Vec<_>>().join(" ");
-            let (epoch, commit) = (node.disk.promise.epoch, node.disk.commit);
+            let epoch = node.disk.promise.epoch;
+            let commit = node.disk.commit;
             self.lines.push((None, format!("n{} {role:<8} epoch {epoch}  commit {commit}  log [{log}]", i + 1)));
         }
     }

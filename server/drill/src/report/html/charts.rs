@@ -56,7 +56,8 @@ fn label<'a>(
     for (name, (x, y), color) in points {
         let half_width = 4 * i32::try_from(name.len())? + 2;
         // It must not cover the numbers on the left axis.
-        let (middle, mut bottom) = (x.max(60 + half_width), y - 9);
+        let middle = x.max(60 + half_width);
+        let mut bottom = y - 9;
         while placed
             .iter()
             .any(|(at, other, half)| (at - middle).abs() < half + half_width && (other - bottom).abs() < 15)
@@ -110,8 +111,8 @@ pub(crate) fn timeline(
 ) -> anyhow::Result<Markup> {
     // The texts count from the first fault, too.
     let origin = faults.first().map_or(0.0, |(at, _)| *at);
-    let (faults, end): (Vec<_>, _) =
-        (faults.iter().map(|(at, lengths)| (at - origin, *lengths)).collect(), end - origin);
+    let faults: Vec<_> = faults.iter().map(|(at, lengths)| (at - origin, *lengths)).collect();
+    let end = end - origin;
     let mut points = Vec::new();
     // Leave out the start of the cluster, before the load.
     let series: Vec<_> = series.iter().skip_while(|step| step.acked == 0).collect();

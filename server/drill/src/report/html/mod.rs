@@ -37,7 +37,8 @@ pub fn drill(report: &DrillReport) -> anyhow::Result<String> {
         counted(host.cpus, "processor"),
         host.note
     );
-    let (modes, scenarios) = (table::modes(&report.runs), table::scenarios(report));
+    let modes = table::modes(&report.runs);
+    let scenarios = table::scenarios(report);
     let body = html! {
         @if let Some(restore) = &report.restore { (restored(restore)) }
         @if !report.runs.is_empty() { p { (data_size(&report.runs)) } (objectives(&report.runs)) (method()) }
@@ -68,7 +69,8 @@ pub fn drill(report: &DrillReport) -> anyhow::Result<String> {
 
 /// Returns the page of `chaos`.
 pub fn chaos(report: &ChaosReport, faults: &Table, rto_seconds: f64) -> String {
-    let (lost, gap) = (report.measured.counts.lost, report.measured.longest_gap_s);
+    let lost = report.measured.counts.lost;
+    let gap = report.measured.longest_gap_s;
     let judge = |is_kept: bool| if is_kept { (report.verdict == Verdict::Pass).then_some(true) } else { Some(false) };
     let body = html! {
         .objectives {
@@ -246,7 +248,8 @@ fn objectives(runs: &[RunReport]) -> Markup {
 
 /// Lists the steps of a recovery. They are rounded so that the printed times add up.
 fn steps(steps: &[RecoveryStep]) -> Markup {
-    let (mut total_s, mut shown) = (0.0, 0.0);
+    let mut total_s = 0.0;
+    let mut shown = 0.0;
     let text = |step: &RecoveryStep| {
         total_s += step.seconds;
         let hundredths = (total_s * 100.0).round();

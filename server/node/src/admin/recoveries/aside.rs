@@ -23,10 +23,13 @@ pub(super) struct CountedFiles(Option<(TimelineId, Vec<PathBuf>)>);
 impl CountedFiles {
     /// Counts the writes, unless the files are the same as at the last call.
     pub(super) async fn count(&mut self, store: &Arc<Store>, recovery: &Recovery) -> Option<LostWrites> {
-        let (store, recovery, before) = (Arc::clone(store), recovery.clone(), self.clone());
+        let store = Arc::clone(store);
+        let recovery = recovery.clone();
+        let before = self.clone();
         let counting = spawn_blocking(move || {
             let fs = &*store.env().fs;
-            let (tails, dirs) = (cut_tails(fs, store.dir()).ok()?, kept_data(&store).ok()?);
+            let tails = cut_tails(fs, store.dir()).ok()?;
+            let dirs = kept_data(&store).ok()?;
             let paths = tails.iter().map(|tail| tail.path.clone()).chain(dirs.iter().map(|(dir, _)| dir.clone()));
             let now = Self(Some((recovery.timeline, paths.collect())));
             if now == before {

@@ -58,7 +58,8 @@ pub(super) async fn warnings(node: &Node) -> Vec<String> {
 async fn exposure(node: &Node, store: &Arc<Store>, status: &v1::ArchiveStatus) -> v1::Exposure {
     let mut exposed = node.archive.sessions.exposed(store, false);
     if exposed.is_none() && status.archived_lsn > 0 {
-        let (this, log) = (node.clone(), Arc::clone(store));
+        let this = node.clone();
+        let log = Arc::clone(store);
         exposed = node.disk_query.query(move || this.archive.sessions.exposed(&log, true)).await;
     }
     match exposed {

@@ -121,14 +121,17 @@ impl<'a> ClaimTask<'a> {
     /// Polls for a verdict until the future is dropped. Runs on every node with data.
     pub(in crate::archive) async fn repeat(&mut self) {
         let Self { ownership, copy, driver, store, .. } = *self;
-        let (mut roles, mut began, mut own) = (driver.role(), driver.now(), store.identity().timeline);
+        let mut roles = driver.role();
+        let mut began = driver.now();
+        let mut own = store.identity().timeline;
         loop {
             if std::mem::replace(&mut own, store.identity().timeline) != own {
                 // What was found about another cluster does not hold for a new timeline.
                 ownership.status.send_modify(|s| s.reset(s.verdict.clone().filter(|v| *v == Verdict::Current)));
                 began = driver.now();
             }
-            let (view, in_copy) = (roles.borrow_and_update().clone(), copy.newer_than(own));
+            let view = roles.borrow_and_update().clone();
+            let in_copy = copy.newer_than(own);
             let claimed = tokio::select! {
                 claimed = self.claim(&view) => claimed,
                 () = until_role_ends(driver, &view) => continue,
@@ -222,7 +225,8 @@ impl<'a> ClaimTask<'a> {
 
     async fn writer(&mut self, role: WriterRole, epoch: Epoch) -> WriterInfo {
         let Self { ownership, copy, driver, store, .. } = *self;
-        let (own, lineage) = (store.identity(), of_store::lineage(store).await);
+        let own = store.identity();
+        let lineage = of_store::lineage(store).await;
         let stored = lineage.as_ref().map(|lineage| lineage.decision).unwrap_or_default();
         let decision = ownership.decision(driver).max(stored);
         // The node has waited for the copy once already.
@@ -338,7 +342,8 @@ impl<'a> ClaimTask<'a> {
         self.ownership.status.send_modify(|s| {
             s.other_cluster = other_cluster(&verdict).filter(|_| !is_silent);
             s.is_behind = leads && matches!(verdict, Verdict::Behind(..));
-            (s.verdict, s.obstacle) = (Some(verdict), obstacle.or(error));
+            s.verdict = Some(verdict);
+            s.obstacle = obstacle.or(error);
         });
         self.driver.set_claim(claim);
         self.permission.send_replace(permit.filter(|_| leads).map(|permit| (view.epoch, permit)));

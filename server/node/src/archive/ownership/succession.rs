@@ -55,14 +55,16 @@ pub(in crate::archive) async fn origin_of(
 
 /// Returns the record that a recovery has left for this node, if its timeline has begun.
 pub(crate) async fn unstored_record(store: &Arc<Store>) -> Option<Recovery> {
-    let (identity, store) = (store.identity(), Arc::clone(store));
+    let identity = store.identity();
+    let store = Arc::clone(store);
     let left = spawn_blocking(move || Recovery::left_in(&*store.env().fs, store.dir())).await.ok()??;
     (left.cluster == identity.cluster && left.parent != identity.timeline).then_some(left)
 }
 
 /// Leaves the beginning of a recovery's record for this node, which is about to be promoted. A promotion must not fail because of it.
 pub(crate) async fn leave_record(store: &Arc<Store>, recovery: Recovery) {
-    let (identity, last) = (store.identity(), store.log().last());
+    let identity = store.identity();
+    let last = store.log().last();
     // If the recovery before has not led to a working cluster, the outage began before that.
     let (kept_until_us, last_sign_us) = match unstored_record(store).await {
         Some(earlier) => (earlier.kept_until_us, earlier.last_sign_us),
@@ -109,7 +111,8 @@ impl Ownership {
     /// Returns whether this restored node is a successor, a trial or undecided. Returns `None` if it is not restored,
     /// or was the successor long enough to store its settings.
     pub(super) fn succession(&self, driver: &Driver) -> Option<SuccessionVerdict> {
-        let (decision, has_repository) = (self.decision(driver), self.settings.repository().is_some());
+        let decision = self.decision(driver);
+        let has_repository = self.settings.repository().is_some();
         let ownership = self.status.borrow();
         let judge = |repository| judge(SuccessionFacts { repository, copy: None, decision });
         let judged = match ownership.verdict {

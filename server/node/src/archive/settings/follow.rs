@@ -63,7 +63,8 @@ impl SettingsTask<'_> {
     /// Polls and stores the settings until the future is dropped.
     pub(in crate::archive) async fn run(&self, store: &Arc<Store>) {
         let Self { driver, service, .. } = *self;
-        let (mut role, mut ownership) = (driver.role(), self.ownership.subscribe());
+        let mut role = driver.role();
+        let mut ownership = self.ownership.subscribe();
         let mut has_told = false;
         let mut pending = None;
         loop {

@@ -70,7 +70,8 @@ impl StoredSettings {
     }
 
     fn omitted_repositories(&self, url: &str) -> Option<String> {
-        let (first, copy) = (self.values.get(REPOSITORY)?, self.values.get(COPY));
+        let first = self.values.get(REPOSITORY)?;
+        let copy = self.values.get(COPY);
         match self.source(url) {
             Source::First => (copy.is_some() && self.copy_key_id != self.key_id)
                 .then(|| format!("the copy needs key {}; add --set copy.key_file=FILE", self.copy_key_id)),

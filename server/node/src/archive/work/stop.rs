@@ -98,7 +98,8 @@ impl ArchiveTasks<'_> {
         deadline: Instant,
         stop: &CancellationToken,
     ) -> Result<ArchiveEnd, String> {
-        let (sessions, committed) = (&self.archive.sessions, self.store.committed().get());
+        let sessions = &self.archive.sessions;
+        let committed = self.store.committed().get();
         let is_current =
             |role: &RoleView| role.epoch >= self.store.tree().applied().epoch && role.epoch_start <= committed;
         let role = self.service.acks.roles(self.driver).into_iter().find(is_current);
@@ -236,8 +237,10 @@ impl ArchiveTasks<'_> {
 
     /// Whether a client may rely on a record after `after` and up to `last`. Only for its own epochs does a process know that none does.
     async fn may_have_write(&self, after: Lsn, last: Lsn) -> bool {
-        let (log, acks) = (LogSource::new(Arc::clone(self.store.log())), &self.service.acks);
-        let (acknowledged, roles) = (acks.last(self.store), acks.roles(self.driver));
+        let log = LogSource::new(Arc::clone(self.store.log()));
+        let acks = &self.service.acks;
+        let acknowledged = acks.last(self.store);
+        let roles = acks.roles(self.driver);
         let counts = move |record: &Record<'_>| {
             let is_inherited = roles.iter().all(|role| role.epoch != record.header.epoch);
             (record.header.lsn <= acknowledged || is_inherited) && is_client_write(record)

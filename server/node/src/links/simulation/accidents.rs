@@ -112,7 +112,8 @@ impl World {
         self.origins += 1;
         let cluster = &mut self.clusters[c];
         cluster.seen = cluster.with_own(&cluster.seen);
-        (cluster.origin, cluster.own) = (self.origins, 0);
+        cluster.origin = self.origins;
+        cluster.own = 0;
         cluster.append(&BTreeSet::new(), true, Record::default());
         self.note(|| format!("cluster {c} has origin {}", self.origins));
     }
@@ -122,7 +123,8 @@ impl World {
         self.clusters[c].crash();
         let cluster = &self.clusters[c];
         let confirms = |s: usize| {
-            let (other, next) = (&self.clusters[s], Stamp(cluster.own + 1, cluster.origin));
+            let other = &self.clusters[s];
+            let next = Stamp(cluster.own + 1, cluster.origin);
             let is_in_log = |link: &Link| link.at >= cluster.released && !cluster.has_forgotten(link);
             !self.is_cut(c, s)
                 && other.links[c].as_ref().is_some_and(is_in_log)
@@ -146,7 +148,8 @@ impl World {
         let of: Vec<_> = self.backups.iter().filter(|(of, _)| *of == c).map(|(_, backup)| backup).collect();
         let backup = (*of.get(self.rng.below(of.len().max(1)))?).clone();
         let is_link_missing = self.is_link_missing();
-        let (clusters, history) = (&self.clusters, &mut self.history);
+        let clusters = &self.clusters;
+        let history = &mut self.history;
         history.behind.retain(|(d, s, lsn)| {
             let link = clusters[*d].links[*s].as_ref();
             *d != c && link.is_some_and(|l| l.reached < KEYS || l.at < *lsn)
@@ -200,12 +203,15 @@ impl World {
     /// Replaces the data of a cluster with a backup.
     pub(super) fn restore(&mut self, c: usize) {
         let Some(mut new) = self.go_back(c) else { return };
-        (new.lsn, new.released) = (new.lsn + 1_000_000, new.lsn + 1_000_000);
+        new.lsn += 1_000_000;
+        new.released = new.lsn;
         new.log.clear();
         if self.rules.has(Rule::NewOrigin) {
             new.seen = new.with_own(&new.seen);
             self.origins += 1;
-            (new.origin, new.timeline, new.own) = (self.origins, self.origins, 0);
+            new.origin = self.origins;
+            new.timeline = self.origins;
+            new.own = 0;
         }
         new.links.iter_mut().flatten().for_each(|l| l.must_report = true);
         new.logged = (new.seen.clone(), new.links.clone());

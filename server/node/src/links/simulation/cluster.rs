@@ -163,7 +163,8 @@ impl Cluster {
 
     /// The log is no longer kept for links that are behind. The hash of its last record stays known.
     pub(super) fn release_log(&mut self) {
-        (self.released, self.log) = (self.lsn, self.log.split_off(&self.lsn));
+        self.released = self.lsn;
+        self.log = self.log.split_off(&self.lsn);
     }
 
     /// The state of a key, as another cluster gets it.
@@ -186,7 +187,8 @@ impl Cluster {
         }
         self.conflicts.extend(&record.conflicts);
         self.logged_ahead = self.ahead;
-        (record.seen, record.knows) = (self.with_own(&self.logged.0), self.knows);
+        record.seen = self.with_own(&self.logged.0);
+        record.knows = self.knows;
         self.log.insert(self.lsn, Rc::new(record));
     }
 

@@ -41,7 +41,8 @@ impl World {
         is_replaced: bool,
     ) -> Option<MergeDecision<Value>> {
         let (key, theirs, last) = change;
-        let (rules, mut theirs) = (self.rules, theirs.clone());
+        let rules = self.rules;
+        let mut theirs = theirs.clone();
         if let (false, Some(theirs)) = (rules.has(Rule::PullKeepsStamp), &mut theirs) {
             theirs.stamp = Stamp(self.tick(d), self.clusters[d].origin);
         }
@@ -112,7 +113,8 @@ impl World {
 
     /// Returns the link with which cluster `s` serves a reader. It starts a comparison unless the position is in the log.
     fn begin(&mut self, s: usize, link: Link, received: &mut Received) -> Link {
-        let (rules, source) = (self.rules, &self.clusters[s]);
+        let rules = self.rules;
+        let source = &self.clusters[s];
         let is_named = rules.has(Rule::PositionNamesTimeline);
         let is_forked = is_named && rules.has(Rule::PositionHasHash) && source.has_forgotten(&link);
         if is_forked && link.seen.writes.of(&[0]).covers(Stamp(0, source.origin)) {
@@ -133,7 +135,9 @@ impl World {
 
     /// Cluster `d` reads up to `count` records of cluster `s`, and compares a part of the data if it has to.
     pub(super) fn follow(&mut self, d: usize, s: usize, count: usize) {
-        let (rules, here, mut received) = (self.rules, self.clusters[d].origin, Received::default());
+        let rules = self.rules;
+        let here = self.clusters[d].origin;
+        let mut received = Received::default();
         let Some(link) = self.clusters[d].links[s].clone().filter(|_| !self.is_cut(d, s)) else { return };
         let mut link = self.begin(s, link, &mut received);
         let source = &self.clusters[s];
@@ -168,17 +172,22 @@ impl World {
                 self.take(d, change, &record.seen, is_replaced, &mut received);
             }
             received.conflicts.extend(record.conflicts.iter().filter(|_| rules.has(Rule::ConflictsArePulled)));
-            (link.at, link.seen, link.record) = (lsn, record.seen.clone(), Some(Rc::clone(&record)));
+            link.at = lsn;
+            link.seen = record.seen.clone();
+            link.record = Some(Rc::clone(&record));
             let waits = |item: &Item| item.is_tombstone() || item.expiry.is_some();
             link.must_report |= record.changes.iter().any(|(_, item, _)| item.as_ref().is_some_and(waits));
             self.learn(d, &link, &record.seen, &record.knows);
         }
         if let Some(page) = link.page.take_if(|page| link.at >= page.lsn || !rules.has(Rule::PagesInOrder)) {
-            let (end, seen) = ((link.reached + 2).min(KEYS), page.with_own(&page.logged.0));
+            let end = (link.reached + 2).min(KEYS);
+            let seen = page.with_own(&page.logged.0);
             for key in link.reached..end {
                 self.take(d, &page.change(key), &seen, false, &mut received);
             }
-            (link.reached, link.seen, link.must_report) = (end, seen, true);
+            link.reached = end;
+            link.seen = seen;
+            link.must_report = true;
             self.learn(d, &link, &link.seen, &page.knows);
         }
         if link.reached < KEYS && link.page.is_none() {
@@ -190,7 +199,8 @@ impl World {
     /// An operator compares all keys while the link goes on following the log.
     pub(super) fn check(&mut self, d: usize, s: usize) {
         self.follow(d, s, 1000);
-        let (source, mut received) = (self.clusters[s].clone(), Received::default());
+        let source = self.clusters[s].clone();
+        let mut received = Received::default();
         let has_all = |link: &Link| link.reached == KEYS && link.at == source.lsn && !self.is_cut(d, s);
         let Some(link) = self.clusters[d].links[s].clone().filter(has_all) else { return };
         (0..KEYS).for_each(|key| self.take(d, &source.change(key), &link.seen, false, &mut received));
@@ -200,8 +210,10 @@ impl World {
     /// Appends what cluster `d` has pulled from cluster `s`, unless that changes nothing.
     fn store_pulled(&mut self, d: usize, s: usize, link: Link, received: Received) {
         let Received { theirs, resent, goes_back, mut conflicts } = received;
-        let (rules, origin) = (self.rules, self.clusters[s].origin);
-        let (must_report, cluster) = (link.must_report, &mut self.clusters[d]);
+        let rules = self.rules;
+        let origin = self.clusters[s].origin;
+        let must_report = link.must_report;
+        let cluster = &mut self.clusters[d];
         cluster.links[s] = Some(link);
         // The other cluster needs the result of a conflict, even if it is the same there.
         let same = theirs.iter().all(|(key, item)| cluster.items.get(key) == item.as_ref());
@@ -218,7 +230,8 @@ impl World {
 
     /// Adds what another cluster has seen, for the keys that the link has reached.
     fn learn(&mut self, d: usize, link: &Link, seen: &CausalContext, knows: &Ids) {
-        let (rules, cluster) = (self.rules, &mut self.clusters[d]);
+        let rules = self.rules;
+        let cluster = &mut self.clusters[d];
         if link.reached == KEYS || rules.has(Rule::ComparedKeysCount) {
             let end = if rules.has(Rule::OtherKeysDoNotCount) { reached(link) } else { RangeEnd::End };
             cluster.seen.writes.extend(&end, &seen.writes);
@@ -235,13 +248,15 @@ impl World {
     /// Replaces expired values with tombstones, and removes the tombstones that all linked clusters have seen.
     pub(super) fn clean(&mut self, c: usize) {
         self.tick(c);
-        let (rules, cluster) = (self.rules, &mut self.clusters[c]);
+        let rules = self.rules;
+        let cluster = &mut self.clusters[c];
         let compared = |link: &Link| match rules.has(Rule::TombstoneWaitsForComparison) {
             true => reached(link),
             false => RangeEnd::End,
         };
         let links = cluster.links.iter().flatten().map(|link| (compared(link), link.seen.writes.clone()));
-        let (links, now) = (Vec::from_iter(links), cluster.commit);
+        let links = Vec::from_iter(links);
+        let now = cluster.commit;
         for item in cluster.items.values_mut().filter(|item| item.has_ended(now)) {
             *item = Item { stamp: item.stamp, ..Item::default() };
         }

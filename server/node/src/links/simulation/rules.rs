@@ -105,13 +105,17 @@ impl Rules {
         theirs: &KeyState<'_, Value>,
         facts: KeyFacts,
     ) -> Option<MergeDecision<Value>> {
-        let (nothing, unseen) = (VersionVector::default(), VersionVector([(0, u64::MAX)].into()));
-        let (mut mine, mut theirs) = (KeyState { ..*mine }, KeyState { ..*theirs });
+        let nothing = VersionVector::default();
+        let unseen = VersionVector([(0, u64::MAX)].into());
+        let mut mine = KeyState { ..*mine };
+        let mut theirs = KeyState { ..*theirs };
         if !self.has(Rule::GoneWins) {
-            (mine.seen, theirs.seen) = (&nothing, &nothing);
+            mine.seen = &nothing;
+            theirs.seen = &nothing;
         }
         if !self.has(Rule::AbsenceNeedsMissedDelete) {
-            (mine.removed, theirs.removed) = (&unseen, &unseen);
+            mine.removed = &unseen;
+            theirs.removed = &unseen;
         }
         let facts = KeyFacts { is_leased: facts.is_leased && self.has(Rule::LeaseOutlastsDelete), ..facts };
         let Some(mut decision) = decide(now, &mine, &theirs, facts) else {
@@ -143,16 +147,15 @@ impl Rules {
             (Some(Rule::LostIncrementsAreListed), _) => losers.retain_mut(|loser| !is_only_parts(loser)),
             (Some(Rule::PartsNeedLastingNumber), Some(winner)) if winner.value.is_some_and(|value| value.is_text) => {
                 if let Some(loser) = losers.pop_if(is_only_parts) {
-                    (winner.parts, *action) = (loser.parts, MergeAction::Store);
+                    winner.parts = loser.parts;
+                    *action = MergeAction::Store;
                 }
             }
             (Some(Rule::NumberBeginsAfterExpiry), Some(winner)) => {
                 let has_expiry = |item: &&Item| item.stamp == winner.stamp && item.expiry.is_some();
                 if let Some(expiring) = mine.item.into_iter().chain(theirs.item).find(has_expiry) {
-                    (*winner, *action) = (
-                        expiring.clone(),
-                        if mine.item == Some(expiring) { MergeAction::Keep } else { MergeAction::Store },
-                    );
+                    *winner = expiring.clone();
+                    *action = if mine.item == Some(expiring) { MergeAction::Keep } else { MergeAction::Store };
                 }
             }
             _ => {}

@@ -17,7 +17,9 @@ impl World {
         theirs: Option<&Item>,
         decision: &MergeDecision<Value>,
     ) {
-        let (cluster, history, merged) = (&self.clusters[d], &mut self.history, decision.merged.as_ref());
+        let cluster = &self.clusters[d];
+        let history = &mut self.history;
+        let merged = decision.merged.as_ref();
         if let Some(value) = merged.and_then(|item| item.value) {
             history.held.entry(d).or_default().insert(value.id);
         }
@@ -117,7 +119,8 @@ impl World {
 
     /// Checks a key that only gets puts and deletes.
     fn check_values(&self, key: Key, survived: &BTreeSet<Id>, conflicts: &BTreeSet<Id>) -> Result<(), String> {
-        let (history, found) = (&self.history, self.clusters[0].items.get(&key).and_then(shown));
+        let history = &self.history;
+        let found = self.clusters[0].items.get(&key).and_then(shown);
         let writes = || survived.iter().copied().filter(|id| self.ledger[*id].key == key);
         let Some(last) = writes().max_by_key(|id| self.ledger[*id].stamp) else { return Ok(()) };
         let Write { op, data, .. } = self.ledger[last];

@@ -107,7 +107,8 @@ pub(super) struct World {
 impl World {
     /// Simulates the world of a seed. Returns what is wrong at its end.
     pub(super) fn run(seed: u64, rules: Rules, trace: bool) -> Result<(), String> {
-        let (seed, topology) = (seed / 3, (seed % 3) as usize);
+        let topology = (seed % 3) as usize;
+        let seed = seed / 3;
         let mut world = Self::new(seed, topology, rules, trace);
         // Some of the worlds with many restores last longer.
         let steps = 40 + world.rng.below(if seed % 4 == 2 { 900 } else { 300 });
@@ -117,36 +118,39 @@ impl World {
 
     /// Creates clusters with some data, and without links.
     pub(super) fn new(seed: u64, topology: usize, rules: Rules, trace: bool) -> Self {
-        let (count, pairs) = (topology + 2, GROUPS[topology].1);
+        let count = topology + 2;
+        let pairs = GROUPS[topology].1;
         let mut rng = Rng(seed);
         let clusters = (0..count).map(|c| {
             let origin = c as OriginId + 1;
-            let (links, logged) = (vec![None; count], (CausalContext::default(), vec![None; count]));
+            let links = vec![None; count];
+            let logged = (CausalContext::default(), vec![None; count]);
             Cluster { origin, timeline: origin, links, logged, lsn: 10, released: 10, ..Cluster::default() }
         });
-        let (clusters, skew) = (clusters.collect(), (0..count).map(|_| DAY - 30 + rng.below(60) as LinkTime).collect());
-        let (cut, backups, history, ledger) = (BTreeSet::new(), Vec::new(), History::default(), Vec::new());
-        let (now, origins, harsh) = (100, 100, !seed.is_multiple_of(4));
+        let clusters = clusters.collect();
+        let skew = (0..count).map(|_| DAY - 30 + rng.below(60) as LinkTime).collect();
+        let harsh = !seed.is_multiple_of(4);
         let accidents = if rules.allow_accidents() { ACCIDENTS[(seed / 4) as usize % ACCIDENTS.len()] } else { &[] };
         let mut world = Self {
             rules,
             rng,
-            now,
+            now: 100,
             skew,
             clusters,
             pairs,
-            cut,
-            backups,
-            origins,
-            ledger,
-            history,
+            cut: BTreeSet::new(),
+            backups: Vec::new(),
+            origins: 100,
+            ledger: Vec::new(),
+            history: History::default(),
             accidents,
             harsh,
             trace,
             violation: None,
         };
         for _ in 0..20 {
-            let (c, key) = (world.rng.below(count), world.rng.below(PLAIN.end.into()) as Key);
+            let c = world.rng.below(count);
+            let key = world.rng.below(PLAIN.end.into()) as Key;
             let op = world.rng.op(key);
             world.write_old(c, key, op);
         }
@@ -173,7 +177,8 @@ impl World {
 
     /// A client writes to one cluster.
     pub(super) fn write(&mut self, c: usize, ops: &[(Key, Op)]) {
-        let (mut time, rules) = (self.tick(c), self.rules);
+        let mut time = self.tick(c);
+        let rules = self.rules;
         // Real times are too fine for a cluster that was rolled back to hit one of its forgotten stamps.
         while self.ledger.iter().any(|write| write.stamp == Stamp(time, self.clusters[c].origin)) {
             time = self.tick(c);
@@ -184,13 +189,15 @@ impl World {
                 self.write_old(c, *key, *op);
                 continue;
             }
-            let (id, cluster) = (self.ledger.len(), &mut self.clusters[c]);
+            let id = self.ledger.len();
+            let cluster = &mut self.clusters[c];
             let stamp = Stamp(time, cluster.origin);
             let now = cluster.commit;
             let old = cluster.items.get(key).cloned().unwrap_or_default();
             let data = if *key == MIXED { (id % 10) as i64 } else { id as i64 };
             let value = |number| Some(Value { number, is_text: *op == Op::PutText, id });
-            let (mut item, mut last) = (Item { stamp, ..Item::default() }, id);
+            let mut item = Item { stamp, ..Item::default() };
+            let mut last = id;
             match *op {
                 Op::Put(ttl) => (item.value, item.expiry) = (value(data), ttl.map(|t| now + t)),
                 Op::PutText => item.value = value(data),
@@ -237,8 +244,10 @@ impl World {
         if !PLAIN.contains(&key) {
             return;
         }
-        let (id, cluster) = (self.ledger.len(), &mut self.clusters[c]);
-        let (op, over) = (if op == Op::Delete { op } else { Op::Put(None) }, cluster.last.get(&key).copied());
+        let id = self.ledger.len();
+        let cluster = &mut self.clusters[c];
+        let op = if op == Op::Delete { op } else { Op::Put(None) };
+        let over = cluster.last.get(&key).copied();
         self.ledger.push(Write { key, op, stamp: OLD, data: id as i64, over, knew: cluster.knows });
         cluster.items.insert(
             key,
@@ -266,11 +275,13 @@ impl World {
         for _ in 0..n {
             for (a, b) in self.pairs.iter().filter(|(a, b)| self.clusters[*a].links[*b].is_some()) {
                 let low = group[*a].min(group[*b]);
-                (group[*a], group[*b]) = (low, low);
+                group[*a] = low;
+                group[*b] = low;
             }
         }
         let fits = |(a, b): &&(usize, usize)| {
-            let (x, y) = (&self.clusters[*a], &self.clusters[*b]);
+            let x = &self.clusters[*a];
+            let y = &self.clusters[*b];
             x.links[*b].is_none() && (group[*a] == group[*b] || x.is_alone() || y.is_alone())
         };
         let pairs: Vec<_> = self.pairs.iter().filter(fits).copied().collect();
@@ -289,15 +300,19 @@ impl World {
             // All values from before the first link get the same stamp. `a` does not have to write them again.
             self.origins += 1;
             let cluster = &mut self.clusters[a];
-            (cluster.old_origin, cluster.seen.writes) = (self.origins, RangeVectors::all_keys(self.origins, OLD.0));
+            cluster.old_origin = self.origins;
+            cluster.seen.writes = RangeVectors::all_keys(self.origins, OLD.0);
             cluster.items.values_mut().for_each(|item| item.stamp = Stamp(OLD.0, self.origins));
         }
         if new && self.rules.has(Rule::JoinWithoutData) {
             self.origins += 1;
-            let (links, logged) = (vec![None; n], (CausalContext::default(), vec![None; n]));
+            let links = vec![None; n];
+            let logged = (CausalContext::default(), vec![None; n]);
             let Cluster { lsn, commit, stamps, .. } = self.clusters[b];
             self.history.rejoined |= stamps;
-            let (origin, timeline, old_origin) = (self.origins, self.origins, self.clusters[a].old_origin);
+            let origin = self.origins;
+            let timeline = self.origins;
+            let old_origin = self.clusters[a].old_origin;
             let empty = Cluster { lsn, released: lsn, commit, links, logged, ..Cluster::default() };
             self.clusters[b] = Cluster { origin, timeline, old_origin, ..empty };
             self.history.held.remove(&b);
@@ -307,7 +322,8 @@ impl World {
         for (d, s) in [(b, a), (a, b)] {
             // Without a position, it starts with a comparison.
             let cluster = &mut self.clusters[d];
-            (cluster.stamps, cluster.links[s]) = (true, Some(Link::default()));
+            cluster.stamps = true;
+            cluster.links[s] = Some(Link::default());
             cluster.logged = (cluster.seen.clone(), cluster.links.clone());
         }
         // From a backup before it joined, a cluster would have to join again.
@@ -318,7 +334,8 @@ impl World {
     pub(super) fn unlink(&mut self, a: usize, b: usize) {
         for (a, b) in [(a, b), (b, a)] {
             let cluster = &mut self.clusters[a];
-            (cluster.links[b], cluster.logged.1[b]) = (None, None);
+            cluster.links[b] = None;
+            cluster.logged.1[b] = None;
         }
         self.backups.retain(|(of, _)| *of != a && *of != b);
         self.note(|| format!("clusters {a} and {b} are not linked"));
@@ -329,7 +346,8 @@ impl World {
         if self.is_link_missing() && self.rng.one_in(15) {
             self.link();
         }
-        let (c, other) = (self.rng.below(self.clusters.len()), self.rng.below(self.clusters.len()));
+        let c = self.rng.below(self.clusters.len());
+        let other = self.rng.below(self.clusters.len());
         if !self.accidents.is_empty() {
             match self.rng.below(if self.harsh { 60 } else { 100 }) {
                 0..3 => return self.accident(c),
@@ -343,7 +361,8 @@ impl World {
         let disaster = self.harsh && self.rng.one_in(12);
         match if disaster { 94 + self.rng.below(4) } else { self.rng.below(100) } {
             0..35 => {
-                let (first, count) = (self.rng.below(KEYS.into()) as Key, 1 + self.rng.below(2) * self.rng.below(2));
+                let first = self.rng.below(KEYS.into()) as Key;
+                let count = 1 + self.rng.below(2) * self.rng.below(2);
                 let keys = (0..count as Key).map(|i| (first + i) % KEYS);
                 let ops: Vec<_> = keys.map(|key| (key, self.rng.op(key))).collect();
                 self.write(c, &ops);

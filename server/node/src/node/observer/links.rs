@@ -41,7 +41,8 @@ impl LinkAlarms {
                 let text =
                     format!("new conflicts with {there}: {new}; `mainstay link conflicts` lists the values that lost");
                 out.push((Kind::LinkConflicts, text));
-                (*reported, *at) = (link.conflicts, Some(now));
+                *reported = link.conflicts;
+                *at = Some(now);
             }
             let [down, compares] = self.alarms.entry(there.to_owned()).or_default();
             let why = if last_error.is_empty() { "it is connecting" } else { last_error };

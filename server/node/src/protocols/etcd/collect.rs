@@ -132,7 +132,8 @@ impl<'a> RangeCollector<'a> {
     /// # Errors
     /// Those of [`Self::push`], or reading failed.
     pub fn read(&mut self, service: &Service, view: &View) -> Result<u64, Error> {
-        let (request, mut passed_over) = (self.request, 0);
+        let request = self.request;
+        let mut passed_over = 0;
         match KeySpan::new(&request.key, &request.range_end) {
             KeySpan::One(key) => {
                 let found = view.get_with(Keyspace::USER, key, |lsn, envelope| self.push(key, lsn, envelope));

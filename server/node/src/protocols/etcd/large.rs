@@ -84,7 +84,8 @@ impl RangePartReader {
         let rest = self.rest.clone();
         let read = move |etcd: &EtcdApi| {
             let mut collector = RangeCollector::new(&rest.request, usize::MAX);
-            (collector.part_bytes, collector.known_count) = (PART_BYTES, rest.known_count);
+            collector.part_bytes = PART_BYTES;
+            collector.known_count = rest.known_count;
             let examined = collector.read(etcd.service(), &rest.view)?;
             let is_last = !collector.is_only_a_part() || rest.request.range_end.is_empty();
             if !is_last {
@@ -139,7 +140,8 @@ impl RangePartReader {
 
     /// Returns the answer to a `Range` call, or `None` if no client would accept it.
     pub(super) async fn measure(self) -> Result<Option<LargeResponse>, Error> {
-        let (mut first, mut bytes) = (self.clone(), 0);
+        let mut first = self.clone();
+        let mut bytes = 0;
         while bytes <= MESSAGE_BYTES_MAX {
             let (part, _) = first.next().await?;
             bytes += part.encoded_len();

@@ -309,8 +309,9 @@ mod tests {
         let etcd =
             EtcdApi::new(node.clone(), gate, Arc::new(Forwarder::new(node)), config.memory_limit, Default::default());
         let count = |key: String, in_transaction: bool| {
-            let (etcd, caller, range) =
-                (etcd.clone(), caller.clone(), RangeRequest { key: key.into(), ..Default::default() });
+            let etcd = etcd.clone();
+            let caller = caller.clone();
+            let range = RangeRequest { key: key.into(), ..Default::default() };
             tokio::spawn(async move {
                 if !in_transaction {
                     return etcd.read_range(&caller, range).await.unwrap().count;

@@ -19,7 +19,8 @@ pub(super) async fn usage(
     uri: Uri,
 ) -> Result<Response, Failure> {
     let query = QueryParameters::new(&uri, &["prefix", "separator", "limit", "stale"])?;
-    let (prefix, separator) = (query.bytes("prefix").unwrap_or_default(), query.bytes("separator").unwrap_or(b"/"));
+    let prefix = query.bytes("prefix").unwrap_or_default();
+    let separator = query.bytes("separator").unwrap_or(b"/");
     caller.authorize(Action::Read, [KeyScope::Prefix(prefix)])?;
     let limit = query.number("limit")?.unwrap_or(0);
     let usage = node.service.usage(prefix.to_vec().into(), separator.to_vec().into(), limit, query.read_at()?).await?;

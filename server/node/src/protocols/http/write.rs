@@ -87,7 +87,8 @@ pub(super) async fn execute(
     if replicated {
         write.wait_for_replicas();
     }
-    let (now, origin) = (node.service.now(), caller.request_sender());
+    let now = node.service.now();
+    let origin = caller.request_sender();
     for operation in operations {
         write.add(*operation, now)?;
         node.service.traffic().write(&origin, *operation);

@@ -43,7 +43,8 @@ impl Service<Request<Body>> for LinkConnection {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (response, progress) = (self.channel.call(request), Arc::clone(&self.progress));
+        let response = self.channel.call(request);
+        let progress = Arc::clone(&self.progress);
         let note = move |frame| {
             progress.notify_one();
             frame

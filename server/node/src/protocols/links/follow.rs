@@ -65,12 +65,14 @@ async fn follow(links: Arc<LinkManager>, id: u64) {
         }
     };
     let name = puller.link().cluster().name;
-    let (mut last, began) = (String::new(), Instant::now());
+    let mut last = String::new();
+    let began = Instant::now();
     loop {
         let mut addresses = puller.link().contact.addresses.clone();
         let first = addresses.iter().position(|address| *address == last).unwrap_or(0);
         addresses.rotate_left(first);
-        let (mut tried, mut worst) = (0, None);
+        let mut tried = 0;
+        let mut worst = None;
         while let Some(address) = addresses.get(tried).cloned() {
             let ended = match Call::open(&mut puller, &address).await {
                 Ok(call) => {
@@ -80,7 +82,8 @@ async fn follow(links: Arc<LinkManager>, id: u64) {
                 }
                 Err(failure) => {
                     add_primary(&mut addresses, &puller.link().contact, &failure);
-                    (worst, tried) = (Some(more_telling(worst, failure)), tried + 1);
+                    worst = Some(more_telling(worst, failure));
+                    tried = tried + 1;
                     continue;
                 }
             };
@@ -131,7 +134,8 @@ struct Call<'a> {
 
 impl<'a> Call<'a> {
     async fn open(puller: &mut Puller, address: &'a str) -> Result<Self, Failure> {
-        let (report, (digests, questions)) = (watch::Sender::default(), mpsc::channel(1));
+        let report = watch::Sender::default();
+        let (digests, questions) = mpsc::channel(1);
         let mut request = tonic::Request::new(requests(puller.begin_call()?, report.subscribe(), questions));
         let progress = Arc::new(Notify::new());
         let link = puller.link();

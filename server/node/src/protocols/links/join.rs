@@ -34,13 +34,16 @@ async fn accept_at(address: &str, ca: &[u8], request: AcceptRequest) -> Result<A
 async fn ask(cluster: &LinkContact, request: &AcceptRequest) -> Result<(String, AcceptResponse), Failure> {
     let end = Instant::now() + PATIENCE;
     loop {
-        let (mut addresses, mut tried, mut worst) = (cluster.addresses.clone(), 0, None);
+        let mut addresses = cluster.addresses.clone();
+        let mut tried = 0;
+        let mut worst = None;
         while let Some(address) = addresses.get(tried).cloned() {
             match accept_at(&address, &cluster.ca, request.clone()).await {
                 Ok(answer) => return Ok((address, answer)),
                 Err(failure) => {
                     add_primary(&mut addresses, cluster, &failure);
-                    (worst, tried) = (Some(more_telling(worst, failure)), tried + 1);
+                    worst = Some(more_telling(worst, failure));
+                    tried = tried + 1;
                 }
             }
         }

@@ -97,7 +97,8 @@ impl v1::links_server::Links for LinksApi {
         self.node.check_may_serve_links().await.map_err(status)?;
         let requests = tokio_stream::StreamExt::map_while(request.into_inner(), |r| r.ok()?.request);
         let (tx, rx) = mpsc::channel(2);
-        let (links, end) = (self.node.links.clone(), self.end.clone());
+        let links = self.node.links.clone();
+        let end = self.end.clone();
         tokio::spawn(async move {
             let served = tokio::select! {
                 served = links.serve_link(requests, &tx, || caller.authorize(Action::Follow, [])) => served,

@@ -235,7 +235,8 @@ impl Kv for KvApi {
         let caller = caller(&request)?;
         let request = request.into_inner();
         caller.authorize(Action::Write, written_keys(&request)).map_err(status)?;
-        let (origin, mut keys) = (caller.request_sender(), KeySummary::default());
+        let origin = caller.request_sender();
+        let mut keys = KeySummary::default();
         let write = write(&self.service, request, (&caller, &origin), deadline, self.service.now(), &mut keys)
             .map_err(status)?;
         let done = self.service.write_for(origin, keys, write).await.map_err(status)?;
@@ -253,7 +254,8 @@ impl Kv for KvApi {
     }
 
     async fn grant_lease(&self, request: Request<v1::GrantLeaseRequest>) -> Answer<v1::Lease> {
-        let (caller, r) = (caller(&request)?, request.into_inner());
+        let caller = caller(&request)?;
+        let r = request.into_inner();
         caller.authorize(Action::Write, [KeyScope::Lease(r.id)]).map_err(status)?;
         let owner = caller.lease_owner().map_err(status)?;
         self.service.ensure_lease(r.id, Duration::from_millis(r.ttl_ms), owner).await.map(lease).map_err(status)
@@ -345,7 +347,8 @@ impl Kv for KvApi {
     }
 
     async fn usage(&self, request: Request<v1::UsageRequest>) -> Answer<v1::UsageResponse> {
-        let (caller, r) = (caller(&request)?, request.into_inner());
+        let caller = caller(&request)?;
+        let r = request.into_inner();
         caller.authorize(Action::Read, [KeyScope::Prefix(&r.prefix)]).map_err(status)?;
         let at = read_at(r.consistency, 0, 0, false).map_err(status)?;
         self.service.usage(r.prefix, r.separator, r.limit, at).await.map(Response::new).map_err(status)

@@ -331,7 +331,8 @@ impl Framing {
         let refused = |text: &str| Err(Failure::limit_exceeded(text));
         while !data.is_empty() {
             if let Some(next) = self.prefix.get_mut(self.received) {
-                (*next, data) = (data[0], &data[1..]);
+                *next = data[0];
+                data = &data[1..];
                 self.received += 1;
             }
             let length = self.length();

@@ -239,7 +239,8 @@ impl Pipeline {
             match message {
                 Some(Ok(message)) => {
                     message.requests.iter().for_each(|request| self.unanswered.add(call(request)));
-                    (arrived, requests_left) = (Instant::now(), message.requests.into_iter());
+                    arrived = Instant::now();
+                    requests_left = message.requests.into_iter();
                 }
                 Some(Err(refused)) => {
                     // The client can only learn the reason if it still takes replies.
@@ -283,7 +284,8 @@ impl Pipeline {
     /// Starts admitted requests, each with its size.
     fn execute(&mut self, arrived: Instant, requests: Vec<(v1::Request, usize)>) {
         let now = self.service.now();
-        let (mut tickets, mut writes) = (Vec::new(), Vec::new());
+        let mut tickets = Vec::new();
+        let mut writes = Vec::new();
         let mut write_bytes = 0;
         let mut reads: Vec<(ReadOptions, Vec<PendingGet>)> = Vec::new();
         for (request, bytes) in requests {

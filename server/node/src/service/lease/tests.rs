@@ -50,11 +50,14 @@ fn new_sweeps() -> [IndexSweep; 2] {
 
 impl Model {
     fn new(seed: u64) -> Self {
-        let (fs, dir, clock) = (SimFs::new(seed), Path::new("/data"), SimClock::new(CommitTs(TICK_US)));
+        let fs = SimFs::new(seed);
+        let dir = Path::new("/data");
+        let clock = SimClock::new(CommitTs(TICK_US));
         fs.prepare_dir(dir).unwrap();
         let (env, _) = Env::sim(fs, Arc::clone(&clock), seed);
         let node = Store::create(env.clone(), dir, &Options::tiny(), Identity::random(&env)).unwrap();
-        let (rng, states) = (SeededRng::new(seed), BTreeMap::from([Default::default()]));
+        let rng = SeededRng::new(seed);
+        let states = BTreeMap::from([Default::default()]);
         Self { node, clock, rng, epoch: Epoch(0), expiry: Expiry::default(), sweeps: new_sweeps(), states }
     }
 

@@ -53,7 +53,8 @@ impl<'a> PageReader<'a> {
     }
 
     fn fill(&mut self, page: &mut Vec<Entry>) -> Result<PageEnd, Failure> {
-        let (streams, mut bytes) = (&self.service.streams, 0);
+        let streams = &self.service.streams;
+        let mut bytes = 0;
         while self.left > 0
             && let Some(found) = self.scan.next_entry().map_err(|e| self.service.read_failed(e))?
         {
@@ -236,10 +237,12 @@ mod tests {
     async fn a_scan_is_timed_while_it_waits_for_the_disk_and_not_while_it_waits_for_its_reader() {
         const DISK: Duration = Duration::from_millis(50);
         let node = TestService::start().await;
-        let (large, keys) = (vec![7; PAGE_BYTES], ["x1", "x2", "x3", "x4"]);
+        let large = vec![7; PAGE_BYTES];
+        let keys = ["x1", "x2", "x3", "x4"];
         let puts = keys.map(|key| Operation::Put(key.as_bytes(), &large, None));
         node.write(puts.into_iter().chain([Operation::Delete(b"gone")])).await.unwrap().unwrap();
-        let (stall, began) = (node.fs.stall_reads(), Instant::now());
+        let stall = node.fs.stall_reads();
+        let began = Instant::now();
         let origin = RequestSender { user: "export".into(), address: None };
         let mut pages = node.service.scan(origin, ScanRange::default(), ReadOptions::default()).await.unwrap();
         until_held(&stall, 1).await;

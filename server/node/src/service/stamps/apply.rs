@@ -74,7 +74,8 @@ pub(super) fn stamped(batch: &Batch, clock: StampClock, now: CommitTs, view: Opt
                 let just_put =
                     put.range(start..).take_while(|key| end.is_empty() || **key < end).map(|k| Ok(k.to_vec()));
                 for key in stored.chain(just_put).take(tombstones_left) {
-                    (in_ranges, tombstones_left) = (in_ranges + 1, tombstones_left - 1);
+                    in_ranges = in_ranges + 1;
+                    tombstones_left = tombstones_left - 1;
                     if in_ranges > RANGE_KEYS_MAX {
                         return Ok(None);
                     }

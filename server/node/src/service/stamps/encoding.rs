@@ -124,7 +124,8 @@ pub(crate) fn encode<T>(item: &Item, with: impl FnOnce(Value<'_>) -> T) -> T {
 /// Returns the number that the parts are added to, if a put has set one, and the parts.
 fn decode_parts(content: &[u8]) -> Result<(Option<i64>, BTreeMap<OriginId, CounterPart>)> {
     let mut c = Cursor::new(content);
-    let (has_base, base) = (c.u8()? != 0, i64::from_le_bytes(c.array()?));
+    let has_base = c.u8()? != 0;
+    let base = i64::from_le_bytes(c.array()?);
     let mut parts = BTreeMap::new();
     while !c.is_empty() {
         parts.insert(c.u32()?, CounterPart { sum: i64::from_le_bytes(c.array()?), first: c.u64()?, last: c.u64()? });

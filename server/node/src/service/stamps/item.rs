@@ -77,7 +77,8 @@ impl<V: Clone> StampedItem<V> {
             return None;
         }
         let part = self.parts.entry(origin).or_insert(CounterPart { sum: 0, first: time, last: time });
-        (part.sum, part.last) = (part.sum.checked_add(by)?, time);
+        part.sum = part.sum.checked_add(by)?;
+        part.last = time;
         Some(self)
     }
 

@@ -76,7 +76,8 @@ pub(crate) struct StampState {
 
 impl Default for StampState {
     fn default() -> Self {
-        let (joined_at, joins_at) = (AtomicU64::new(0), AtomicU64::new(1));
+        let joined_at = AtomicU64::new(0);
+        let joins_at = AtomicU64::new(1);
         Self { cached: Mutex::default(), joined_at, joins_at, is_trusted: watch::Sender::new(false) }
     }
 }

@@ -103,7 +103,8 @@ mod tests {
         let busiest = find(&traffic.reads.window(Instant::now()), &traffic.writes.window(Instant::now()), b"/");
         let merged = mainstay_status::traffic::merge([v1::TrafficResponse { busiest, ..Default::default() }]);
         let row = |key: v1::BusyKey| {
-            let (name, rates) = (String::from_utf8_lossy(&key.name), key.rates.unwrap());
+            let name = String::from_utf8_lossy(&key.name);
+            let rates = key.rates.unwrap();
             let name = format!(
                 "{name}{} by {}",
                 if key.is_rest {
@@ -122,7 +123,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn known_rates_are_estimated_beside_a_heavy_even_load() {
-        let (traffic, large) = (TrafficMonitor::default(), vec![0; 256 << 10]);
+        let traffic = TrafficMonitor::default();
+        let large = vec![0; 256 << 10];
         let [web, counter, rewriter] = ["web", "counter", "rewriter"].map(user);
         // Each round is a millisecond. The fixed order would mislead a sampler that takes every nth request.
         for round in 0..12_000 {
@@ -160,7 +162,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_scan_of_everything_hides_no_writer_and_is_not_mixed_with_others() {
-        let (traffic, [export, web, rewriter]) = (TrafficMonitor::default(), ["export", "web", "rewriter"].map(user));
+        let traffic = TrafficMonitor::default();
+        let [export, web, rewriter] = ["export", "web", "rewriter"].map(user);
         traffic.read(&export, OperationKeys::Range(b"", b""), 1 << 30);
         for n in 0..10_000 {
             traffic.write(&web, Operation::Delete(format!("session:{n}").as_bytes()));
@@ -174,7 +177,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_key_that_was_drawn_by_chance_is_not_blamed() {
-        let (traffic, web) = (TrafficMonitor::default(), user("web"));
+        let traffic = TrafficMonitor::default();
+        let web = user("web");
         // Each of the last samples stands for more than 2 % of the requests.
         (0..3_000).for_each(|n| traffic.write(&web, Operation::Delete(format!("job/{n}").as_bytes())));
         assert_eq!(Vec::from_iter(report(&traffic).into_keys()), ["job/* by web"]);

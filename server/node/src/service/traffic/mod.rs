@@ -80,7 +80,8 @@ impl KeySummary {
     #[inline]
     pub fn clear(&mut self) {
         self.bytes.clear();
-        (self.end_at, self.count) = (None, 0);
+        self.end_at = None;
+        self.count = 0;
     }
 
     /// Returns the summary of a get.
@@ -128,7 +129,8 @@ impl TrafficMonitor {
         keys: &[impl AsRef<[u8]>],
         found: impl ExactSizeIterator<Item = (&'a [u8], usize)>,
     ) {
-        let (has_all, mut found) = (found.len() == keys.len(), found.peekable());
+        let has_all = found.len() == keys.len();
+        let mut found = found.peekable();
         for key in keys.iter().map(AsRef::as_ref) {
             let value_bytes = found.next_if(|(found, _)| has_all || *found == key).map_or(0, |(_, bytes)| bytes);
             self.read(origin, OperationKeys::Key(key), key.len() + value_bytes);
@@ -162,7 +164,8 @@ impl Service {
     /// The node is stopping.
     pub async fn report_traffic(&self, separator: bytes::Bytes, now_us: u64) -> Result<v1::TrafficResponse, Failure> {
         let _alone = self.traffic.reporting.lock().await;
-        let (service, now) = (self.clone(), Instant::now());
+        let service = self.clone();
+        let now = Instant::now();
         mainstay_tasks::blocking(move || {
             let TrafficMonitor { reads, writes, slow, .. } = &service.traffic;
             let busiest = busiest::find(&reads.window(now), &writes.window(now), &separator);

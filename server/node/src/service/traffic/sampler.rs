@@ -113,7 +113,9 @@ impl Sampler {
             }
             OperationKeys::Range(start, end) => (common_prefix(start, end), true),
         };
-        let (at, sender, name_len) = (Instant::now(), sender.clone(), shortened(name).len());
+        let at = Instant::now();
+        let sender = sender.clone();
+        let name_len = shortened(name).len();
         let mut sample = Sample { at, sender, name: [0; KEY_BYTES_MAX], name_len, is_prefix, requests, bytes, chance };
         sample.name[..name_len].copy_from_slice(shortened(name));
         let mut state = self.state.lock();
@@ -129,7 +131,8 @@ impl Sampler {
         let age = now - *state.second.get_or_insert(now);
         if age >= SECOND {
             state.previous_load = if age < 2 * SECOND { state.load } else { [0.0; 2] };
-            (state.second, state.load) = (Some(now), [0.0; 2]);
+            state.second = Some(now);
+            state.load = [0.0; 2];
         }
         let parts = [(&self.request_chance, REQUESTS_PER_SAMPLE_MAX), (&self.byte_chance, BYTES_PER_SAMPLE_MAX)];
         for (n, (chance, per_sample_max)) in parts.into_iter().enumerate() {

@@ -66,7 +66,8 @@ impl List {
     #[cold]
     fn add(&mut self, now: Instant, took: Duration, request: SlowRequest) {
         if self.period_end <= Some(now) {
-            (self.period_end, self.of_period) = (Some(now + PERIOD), 0);
+            self.period_end = Some(now + PERIOD);
+            self.of_period = 0;
         }
         self.requests.push_back((now, took, request));
         self.of_period += 1;
@@ -129,7 +130,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_slow_writes_keeps_its_slowest_and_the_scan_before_it() {
-        let (log, start) = (SlowLog::default(), Instant::now());
+        let log = SlowLog::default();
+        let start = Instant::now();
         let offer = |kind, second, ms| {
             log.offer(kind, start + Duration::from_secs(second), Duration::from_millis(ms), Default::default)
         };

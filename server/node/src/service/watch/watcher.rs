@@ -170,8 +170,8 @@ impl Watcher {
                 Ok(page) => page,
                 Err(overrun) => {
                     self.reader = None;
-                    let (_thread, large_reads) =
-                        (self.service.read_threads.after(overrun).await, self.service.large_reads.clone());
+                    let _thread = self.service.read_threads.after(overrun).await;
+                    let large_reads = self.service.large_reads.clone();
                     let page = block_in_place(|| large_reads.run(|| self.try_read(id, upto, has_memory)));
                     // The reader's buffer may hold the next large record.
                     self.reader = None;

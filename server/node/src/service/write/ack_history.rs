@@ -93,7 +93,8 @@ impl AckHistory {
 
     /// Samples the last acknowledged LSN together with the current time. Call it regularly.
     pub(crate) fn sample(&self, store: &Store) {
-        let (time, last) = (store.time(), self.last_early(store).max(store.committed().get()));
+        let time = store.time();
+        let last = self.last_early(store).max(store.committed().get());
         let mut samples = self.samples.lock();
         while samples.back().is_some_and(|(lsn, _)| *lsn >= last) {
             samples.pop_back();

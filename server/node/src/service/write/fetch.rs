@@ -170,7 +170,8 @@ mod tests {
     async fn writes_fetch_cold_keys_side_by_side_and_once_and_hold_up_no_other() {
         let node = TestService::start().await;
         let keys = Vec::from_iter((1..=74).map(cold));
-        let (reads, stall) = (node.fs.class_count(OpClass::Read), node.fs.stall_reads());
+        let reads = node.fs.class_count(OpClass::Read);
+        let stall = node.fs.stall_reads();
         let mut writes = vec![node.write(keys[..64].iter().map(rewrite))];
         writes.extend(keys[64..].iter().map(|key| node.write([rewrite(key)])));
         until_held(&stall, THREADS_MAX + 10).await;
@@ -186,7 +187,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn writes_that_arrive_together_keep_their_order_and_see_what_happens_during_the_fetch() {
         let node = TestService::start().await;
-        let (service, stall) = (node.service.clone(), node.fs.stall_reads());
+        let service = node.service.clone();
+        let stall = node.fs.stall_reads();
         let appended =
             tokio::spawn(async move { service.append((0..5).map(|n| conditional(n, None)).collect()).await });
         until_held(&stall, 4).await;

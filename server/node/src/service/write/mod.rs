@@ -129,7 +129,8 @@ impl Service {
         view: View,
         writes: Vec<(&Write, Result<AdmissionTicket<'_>, Failure>)>,
     ) -> Vec<Result<AppendedWrite, RejectedWrite>> {
-        let (mut keys, mut deadline) = (Vec::new(), Instant::now());
+        let mut keys = Vec::new();
+        let mut deadline = Instant::now();
         for (write, ticket) in &writes {
             if let Ok(ticket) = ticket {
                 keys.extend(write.read_keys());
@@ -211,7 +212,8 @@ impl Service {
             }
             Err(rejected) => return Err(rejected.failure),
         };
-        let (epoch, deadline) = (write.epoch, write.deadline);
+        let epoch = write.epoch;
+        let deadline = write.deadline;
         // The write gives back its memory with its commit, but counts as waiting until it is archived.
         let archive_wait = write.permits.archive_wait.take();
         let waits_for_replicas = write.waits_for_replicas;

@@ -39,7 +39,8 @@ impl RangeDeleteReporter {
 impl Service {
     /// Reports a delete even if its client stops waiting. If the epoch ends first, another write may get its LSN, so nothing is said.
     pub(super) fn report_range_delete_once_committed(&self, caller: &str, epoch: Epoch, lsn: Lsn) {
-        let (service, caller) = (self.clone(), caller.to_owned());
+        let service = self.clone();
+        let caller = caller.to_owned();
         mainstay_tasks::spawn(async move {
             let Some(store) = service.driver.store() else { return };
             tokio::select! {

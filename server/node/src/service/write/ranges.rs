@@ -180,8 +180,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_range_belongs_to_the_identity_of_a_write() {
         let node = TestService::start().await;
-        let (lsn, id) =
-            (written(&node, [Operation::Delete(b"a")]).await, WriteId { session: 7, sequence: 1, request: 0 });
+        let lsn = written(&node, [Operation::Delete(b"a")]).await;
+        let id = WriteId { session: 7, sequence: 1, request: 0 };
         let send = async |range| node.service.write(commit(&[range], id)).await.map(|written| written.position.lsn);
         // The write changes its own range.
         let first = send(range("r", "s", lsn, 0)).await.unwrap();
@@ -198,7 +198,8 @@ mod tests {
         let node = TestService::start().await;
         let keys = Vec::from_iter((0..1000).map(|n| format!("k/{n}")));
         let lsn = written(&node, keys.iter().map(|key| Operation::Put(key.as_bytes(), &[7; 1000], None))).await;
-        let (all, empty) = (range("k", "l", lsn, 1000), range("x", "y", lsn, 0));
+        let all = range("k", "l", lsn, 1000);
+        let empty = range("x", "y", lsn, 0);
         assert_eq!(refusal(&node, &vec![all.clone(); 17]).await, None);
         assert_eq!(refusal(&node, &vec![all.clone(); 18]).await, Some(Code::Limit));
         assert_eq!(refusal(&node, &vec![empty.clone(); RANGES_MAX]).await, None);
@@ -217,7 +218,8 @@ mod tests {
     /// A scan reads a large value more than once if it has to wait for its turn.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn large_values_in_overlapping_tables_are_within_the_steps() {
-        let (node, rng) = (TestService::start().await, SeededRng::new(1));
+        let node = TestService::start().await;
+        let rng = SeededRng::new(1);
         let value = Vec::from_iter((0..420_000).map(|_| b'a' + (rng.next_u64() % 4) as u8));
         let mut lsn = Lsn::ZERO;
         for n in 0..42 {

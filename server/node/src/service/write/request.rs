@@ -191,7 +191,8 @@ impl Write {
     /// Lets the acknowledgement wait until no failover can lose the write.
     pub fn wait_for_replicas(&mut self) {
         self.ack = if self.ack == Ack::Local { Ack::Committed } else { self.ack };
-        (self.may_be_lost, self.waits_for_replicas) = (false, true);
+        self.may_be_lost = false;
+        self.waits_for_replicas = true;
     }
 
     /// Says how many earlier attempts of this write may still be on their way. If the data refuses this one, they are never executed.

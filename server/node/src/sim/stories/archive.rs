@@ -106,7 +106,8 @@ fn new_settings_have_their_event_even_if_the_primary_steps_down_before_the_commi
         w.start(&nodes);
         nodes.iter().for_each(|n| w.process(*n).set_disk_latency(secs(1) / 20));
         let primary = w.until("a primary", || w.primary(&nodes)).await;
-        let (store, start) = (w.store(primary), w.live(primary).unwrap().driver.role().borrow().epoch_start);
+        let store = w.store(primary);
+        let start = w.live(primary).unwrap().driver.role().borrow().epoch_start;
         let lsn = store.appended().reached(start.next()).await.unwrap();
         w.set_cut_off(&[primary], true);
         w.until("no primary", || w.primary(&nodes).is_none().then_some(())).await;

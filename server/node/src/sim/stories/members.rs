@@ -64,7 +64,8 @@ fn a_replaced_primary_does_not_call_the_position_of_a_watch_gone() {
 fn a_node_behind_its_archive_leads_only_after_an_operator_has_decided() {
     play(async |w| {
         w.create(&[1], &[]).await;
-        let (image, timeline) = (w.image(1), w.timeline(1));
+        let image = w.image(1);
+        let timeline = w.timeline(1);
         let write = w.archived(&[1]).await;
         w.set_back(1, image);
         w.start(&[1]);
@@ -122,7 +123,8 @@ fn without_a_repository_a_witness_keeps_a_node_that_was_set_back_from_leading() 
 fn restored_data_does_not_join_the_old_cluster_and_creates_a_new_one_with_its_peers() {
     play(async |w| {
         w.create(&EAST, &["node.take_over=true"]).await;
-        let (good, bad) = (w.archived(&EAST).await, w.archived(&EAST).await);
+        let good = w.archived(&EAST).await;
+        let bad = w.archived(&EAST).await;
         w.restore(2, w.up_to(good)).await;
         w.set(&[2], &["node.part=witness"]);
         w.start(&[2]);

@@ -72,7 +72,8 @@ fn a_dead_prune_does_not_hold_up_a_promotion() {
     play(async |w| {
         let nodes = w.create(&EAST, &[]).await;
         w.archived(&EAST).await;
-        let (world, pins) = (Arc::clone(w), w.bucket(FIRST).names("pin").await);
+        let world = Arc::clone(w);
+        let pins = w.bucket(FIRST).names("pin").await;
         w.process(nodes[0]).spawn(async move { world.prune(FIRST, "1h").await });
         while w.bucket(FIRST).names("pin").await.iter().all(|pin| pins.contains(pin)) {
             sleep(ms(1)).await;
@@ -170,7 +171,8 @@ fn the_decision_outlives_the_node_that_got_it() {
         w.set_cut_off(&EAST, false);
         w.until_warned(&EAST, &["fenced"]).await;
         w.kill(&[4]);
-        let (first, failed_us) = (w.primary(&EAST).unwrap(), w.begin_outage());
+        let first = w.primary(&EAST).unwrap();
+        let failed_us = w.begin_outage();
         w.promote(&[first], &[], failed_us).await;
         w.store(first).committed().reached(Lsn(TIMELINE_LSN_JUMP)).await.unwrap();
         w.lose_disks(&[first]);

@@ -69,7 +69,8 @@ fn a_returning_region_adds_its_lost_writes_and_does_not_judge_its_successor() {
 #[test]
 fn a_region_that_learns_of_its_fence_while_it_stops_saves_its_writes() {
     play(async |w| {
-        let (write, timeline) = (replace_region(w, &[1]).await, w.timeline(1));
+        let write = replace_region(w, &[1]).await;
+        let timeline = w.timeline(1);
         w.set_cut_off(&[1], false);
         assert!(w.stop(&[1]).await);
         assert!(w.try_restore(RestoreArgs { timeline, ..LATEST }).await.unwrap().writes.contains(&write));

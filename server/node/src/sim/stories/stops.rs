@@ -239,7 +239,8 @@ fn a_stop_fails_while_the_repository_is_known_to_be_damaged() {
 fn a_busy_node_archives_a_write_that_a_replica_confirms_at_the_last_moment() {
     play_seeds(100, async |w| {
         let nodes = w.create_in_two_zones().await;
-        let (primary, replica) = (nodes[0], w.process(nodes[1]));
+        let primary = nodes[0];
+        let replica = w.process(nodes[1]);
         w.bucket(FIRST).behavior.lock().latency = ms(0);
         replica.pause();
         let count = w.ledger.lock().writes.len();

@@ -84,7 +84,8 @@ impl EtcdApi {
 
     /// Counts the operations of the branch that has run for the busiest keys. Without a response, that is the first branch.
     fn count_operations(&self, trace: &RequestTrace, txn: &TxnRequest, response: Option<&TxnResponse>) {
-        let (traffic, origin) = (self.service().traffic(), trace.sender());
+        let traffic = self.service().traffic();
+        let origin = trace.sender();
         let operations = if response.is_none_or(|r| r.succeeded) { &txn.success } else { &txn.failure };
         for (n, operation) in operations.iter().enumerate() {
             match (&operation.request, response.and_then(|r| r.responses.get(n)?.response.as_ref())) {
@@ -175,7 +176,8 @@ impl EtcdApi {
         }
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
-        let (input, budget) = ((view, txn.clone()), EvaluationBudget { read: Some(SMALL_BYTES), answer });
+        let input = (view, txn.clone());
+        let budget = EvaluationBudget { read: Some(SMALL_BYTES), answer };
         let done = match self.read_small(&input, move |etcd, (view, txn)| etcd.respond(view, txn, budget)).await {
             Err(Error::ResponseTooLarge | Error::TooManyReads) => Box::pin(self.respond_in_turn(input.0, txn)).await?,
             other => other?,

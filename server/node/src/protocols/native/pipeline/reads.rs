@@ -103,9 +103,17 @@ pub(super) struct PendingGets {
 
 impl PendingGets {
     pub(super) fn new(service: Service, origin: RequestSender) -> Self {
-        let (waiting, groups, executed) = Default::default();
         let disk_reads = Arc::new(Semaphore::new(STREAM_DISK_READS_MAX));
-        Self { service, origin, bytes: 0, waiting, groups, executed, alone: None, disk_reads }
+        Self {
+            service,
+            origin,
+            bytes: 0,
+            waiting: Default::default(),
+            groups: Default::default(),
+            executed: Default::default(),
+            alone: None,
+            disk_reads,
+        }
     }
 
     /// Adds gets that have arrived together.
@@ -150,7 +158,9 @@ impl PendingGets {
             return vec![self.reply(start, executed, unanswered)];
         }
         let mut message = ready.take(start, unanswered, &self.origin);
-        let (mut now, mut bytes, mut memory) = (start, 0, EntryArena::default());
+        let mut now = start;
+        let mut bytes = 0;
+        let mut memory = EntryArena::default();
         while now - start < TIME_SLICE && self.need_room() {
             let executed = self.executed.pop_front().or_else(|| self.execute_next(now, &mut memory));
             now = Instant::now();
@@ -197,7 +207,8 @@ impl PendingGets {
         let group = self.groups.front_mut()?;
         let Some(read) = group.reads.next() else {
             let Group { source, large, .. } = self.groups.pop_front()?;
-            let (deadline, service) = (large.iter().map(|read| read.deadline).min()?, self.service.clone());
+            let deadline = large.iter().map(|read| read.deadline).min()?;
+            let service = self.service.clone();
             self.waiting.push(Box::pin(async move {
                 let _ = timeout_at(deadline, service.answers().until_few()).await;
                 WaitResult::Group(source, large)
@@ -215,7 +226,8 @@ impl PendingGets {
                     return None;
                 }
                 Ok(Err(_)) | Err(_) => {
-                    let (service, disk_reads) = (self.service.clone(), Arc::clone(&self.disk_reads));
+                    let service = self.service.clone();
+                    let disk_reads = Arc::clone(&self.disk_reads);
                     self.waiting.push(after_waiting(service, disk_reads, source.clone(), read).boxed());
                     return None;
                 }

@@ -98,7 +98,8 @@ async fn gets_wait_for_the_disk_together_while_the_other_requests_are_answered()
 async fn a_get_that_waits_for_the_disk_is_kept_with_its_key() {
     let node = TestService::start().await;
     let (mut client, task) = Client::connect(&node);
-    let (_task, stall) = (tokio::spawn(task), node.fs.stall_reads());
+    let _task = tokio::spawn(task);
+    let stall = node.fs.stall_reads();
     client.send([get(1, &cold(1))]);
     until_held(&stall, 1).await;
     // This is the duration of the get.
