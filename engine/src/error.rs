@@ -10,6 +10,15 @@ use crate::codec::Malformed;
 use crate::fs::too_many_files;
 use crate::lsn::Lsn;
 
+/// The end of each message about damage.
+pub(crate) const RESTORE_ADVICE: &str = "; restore this node from a replica or a backup";
+
+/// Removes the engine's advice from its message about damage, for a caller that has better advice.
+#[must_use]
+pub fn without_advice(message: &str) -> &str {
+    message.strip_suffix(RESTORE_ADVICE).unwrap_or(message)
+}
+
 /// Result of an engine call.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -62,7 +71,7 @@ pub enum Error {
         source: io::Error,
     },
     /// Durable data is damaged or missing. Nothing was changed.
-    #[error("corruption in {} at offset {offset}{}: {what}; restore this node from a replica or a backup", path.display(), lsn.map(|l| format!(" (LSN {l})")).unwrap_or_default())]
+    #[error("corruption in {} at offset {offset}{}: {what}{RESTORE_ADVICE}", path.display(), lsn.map(|l| format!(" (LSN {l})")).unwrap_or_default())]
     Corruption {
         /// The damaged file.
         path: PathBuf,

@@ -111,6 +111,44 @@ words! {
         ClusterChanged = "CLUSTER_CHANGED",
     }
 
+    /// Tells apart the causes of one error code, where programs must act on the difference.
+    ErrorReason {
+        /// With `UNAUTHENTICATED`: the data was restored or writes were lost, and an administrator has not confirmed the user since.
+        UserSuspended = "user_suspended",
+    }
+
+    /// What keeps a node from doing its part.
+    ProblemKind {
+        /// A certificate that the node needs has expired.
+        CertificateExpired = "certificate_expired",
+        /// The node must not lead, because another cluster continues the same data.
+        OtherCluster = "other_cluster",
+        /// The node cannot create a cluster, join one, or run for primary.
+        CannotJoinOrLead = "cannot_join_or_lead",
+        /// An address in the settings of the node does not lead to the expected node.
+        WrongAddress = "wrong_address",
+        /// The primary does not accept the node.
+        RefusedByPrimary = "refused_by_primary",
+        /// The node lacks the disk space or the file handles to follow the primary.
+        Shortage = "shortage",
+        /// The node cannot append the records of the primary.
+        CannotAppend = "cannot_append",
+        /// A transfer of the primary's data has failed.
+        TransferFailed = "transfer_failed",
+        /// A transfer is running, and the one before has failed.
+        TransferRepeated = "transfer_repeated",
+        /// Files of the node are damaged.
+        Damage = "damage",
+        /// The disk is almost full.
+        DiskFull = "disk_full",
+        /// The process has too many open files.
+        TooManyFiles = "too_many_files",
+        /// The scrub could not read all files.
+        ScrubIncomplete = "scrub_incomplete",
+        /// Compaction cannot merge its backlog, or cannot keep up with the writes.
+        CompactionBehind = "compaction_behind",
+    }
+
     /// What a write had reached when it was acknowledged.
     Level {
         /// The primary's disk. A failover may lose it.
@@ -248,6 +286,14 @@ impl v1::StatusResponse {
     #[must_use]
     pub fn mode(&self) -> Mode {
         self.mode.as_str().into()
+    }
+}
+
+impl v1::Problem {
+    /// The field `kind` as an enum.
+    #[must_use]
+    pub fn kind(&self) -> ProblemKind {
+        self.kind.as_str().into()
     }
 }
 

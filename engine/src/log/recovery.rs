@@ -25,7 +25,7 @@ use super::truncate::{self, INTENT, TruncationIntent};
 use super::writer::{LogHead, SegmentPreparation, new_salt};
 use super::{Log, SharedLog, frame};
 use crate::env::Env;
-use crate::error::{Error, Result};
+use crate::error::{Error, RESTORE_ADVICE, Result};
 use crate::fault::{Bug, planted};
 use crate::fs::File;
 use crate::limits::{Options, SEGMENT_BYTES_MAX};
@@ -235,8 +235,7 @@ impl<'a> LogScan<'a> {
             self.forget_released();
         }
         if let Some(missing) = self.missing {
-            let what =
-                format!("log segment {missing:016x}.log is missing; restore this node from a replica or a backup");
+            let what = format!("log segment {missing:016x}.log is missing{RESTORE_ADVICE}");
             return Err(Error::Directory { path: self.log_dir.to_owned(), what });
         }
         if header.seq != seq || header.bytes != len {

@@ -22,11 +22,8 @@ use super::staged_log::StagedLog;
 use super::staged_transfer::{INCOMING, StagedTransfer};
 use super::table_source::TableSource;
 use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, REQUEST_TABLES_MAX, TransportError};
-use super::{Driver, RETRY, lost};
+use super::{Driver, RETRY, Trouble, lost};
 use crate::rule::DiskId;
-
-/// Prefix of the trouble message of a node whose transfer has failed.
-pub(super) const CANNOT_FETCH: &str = "cannot fetch the data of the primary: ";
 
 /// Why no transfer was received.
 #[derive(Debug)]
@@ -80,12 +77,12 @@ impl Driver {
             FetchError::Own(e) => e.to_string(),
             FetchError::Peer(why) | FetchError::Base(why) => why,
         };
-        self.set_trouble(Some(format!("{CANNOT_FETCH}{why}")));
+        self.set_trouble(Some(Trouble::TransferFailed(why)));
         let failures = self.failed_transfers.fetch_add(1, Ordering::Relaxed).min(8);
         Ok(10 * RETRY * (1 << failures))
     }
 
-    /// Resets the backoff and the trouble message of [`Driver::note_failed_transfer`], once no transfer is needed.
+    /// Resets the backoff and the trouble of [`Driver::note_failed_transfer`], once no transfer is needed.
     pub(super) fn forget_failed_transfers(&self) {
         if self.failed_transfers.swap(0, Ordering::Relaxed) > 0 {
             self.set_trouble(None);

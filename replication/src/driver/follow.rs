@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::checkpoint::ReceivedTransfer;
 use super::planted::{Bug, planted};
 use super::transport::{Ack, CatchUpMethod, Hello, PROTOCOL, PrimaryMessage, Welcome};
-use super::{Driver, RETRY, spawn_owned};
+use super::{Driver, RETRY, Trouble, spawn_owned};
 use crate::core::{Event, PeerId, Timeouts};
 
 /// Records up to this size in bytes may be appended without `block_in_place`.
@@ -55,7 +55,7 @@ impl Driver {
             end = self.stream_from(store, primary, addr, epoch) => match end {
                 // A shortage of disk space or file handles may end soon, and then the node continues.
                 Err(e) if e.is_shortage() => {
-                    self.set_trouble(Some(e.to_string()));
+                    self.set_trouble(Some(Trouble::Shortage(e.to_string())));
                     StreamEnd::TryAgain
                 }
                 end => end?,
@@ -164,7 +164,7 @@ impl Driver {
                     });
                 }
                 PrimaryMessage::Refusal(why) => {
-                    self.set_trouble(Some(why));
+                    self.set_trouble(Some(Trouble::RefusedByPrimary(why)));
                     return Ok(StreamEnd::TryAgain);
                 }
             }
@@ -253,7 +253,7 @@ impl Driver {
                 Ok(_) if records.is_empty() => matched,
                 Ok(position) => position.lsn,
                 Err(e) if e.is_shortage() || matches!(e, Error::Record(_) | Error::Malformed(_)) => {
-                    self.set_trouble(Some(format!("cannot take records from node {}: {e}", primary.node)));
+                    self.set_trouble(Some(Trouble::CannotAppend { primary: primary.node, why: e.to_string() }));
                     return Ok(None);
                 }
                 Err(e) => return Err(e),

@@ -35,6 +35,7 @@ mod table_source;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod trouble;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -61,6 +62,7 @@ pub use transport::{
     Ack, BaseOffer, CatchUpMethod, CheckpointPart, CheckpointRequest, EPOCHS_MAX, Hello, PROTOCOL, PrimaryMessage,
     REQUEST_TABLES_MAX, Transport, TransportError, Welcome,
 };
+pub use trouble::Trouble;
 
 use crate::core::{Core, CoreOptions, LeadershipProof, Promise};
 use crate::rule::{DiskId, NodeId};

@@ -14,11 +14,11 @@ use mainstay_engine::{Env, Position};
 use mainstay_tasks::blocking;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 
-use super::checkpoint::{CANNOT_FETCH, FetchResult, peer_error};
+use super::checkpoint::{FetchResult, peer_error};
 use super::incoming_tables::{IncomingTables, SyncRequest, TableDigest, TableWriter};
 use super::staged_transfer::INCOMING;
 use super::transport::{CheckpointPart, REQUEST_TABLES_MAX, TransportError};
-use super::{Driver, SlowPhase};
+use super::{Driver, SlowPhase, Trouble};
 
 /// Number of parts that are written at a time, while the next ones arrive.
 const CHUNK_PARTS: usize = 8;
@@ -108,9 +108,8 @@ impl TransferReceiver {
         }
         // This attempt can take hours, and may end like the last one.
         let trouble = self.driver.role.borrow().trouble.clone();
-        if let Some(why) = trouble.as_deref().and_then(|trouble| trouble.strip_prefix(CANNOT_FETCH)) {
-            let again = format!("fetching the data of the primary again; the last attempt failed: {why}");
-            self.driver.replace_trouble(trouble.as_deref(), Some(&again));
+        if let Some(Trouble::TransferFailed(why)) = &trouble {
+            self.driver.replace_trouble(trouble.as_ref(), Some(&Trouble::TransferRepeated(why.clone())));
         }
         *self.driver.slow_phase.lock() = Some(SlowPhase::Transfer { done, total });
         self.driver.set_transferred_bytes(done);

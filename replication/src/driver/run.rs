@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::ReceivedTransfer;
 use super::fitness::until_damaged;
-use super::{Driver, DriverState, SCRATCH_DIR, spawn_owned};
+use super::{Driver, DriverState, SCRATCH_DIR, Trouble, spawn_owned};
 use crate::core::{ChangeRefusal, Event, Timeouts};
 use crate::rule::Part;
 
@@ -117,10 +117,10 @@ impl Driver {
         let mut reported = None;
         loop {
             if let Err(ChangeRefusal(why)) = self.step(Event::Tick) {
-                self.set_trouble(Some(why.clone()));
-                reported = Some(why);
-            } else if let Some(why) = reported.take_if(|_| self.inner().core.primary_is_alive()) {
-                self.replace_trouble(Some(&why), None);
+                reported = Some(Trouble::CannotJoinOrLead(why));
+                self.set_trouble(reported.clone());
+            } else if let Some(trouble) = reported.take_if(|_| self.inner().core.primary_is_alive()) {
+                self.replace_trouble(Some(&trouble), None);
             }
             self.pause_ticks().await;
         }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::freshness::FreshnessTracker;
 use super::planted::{Bug, planted};
-use super::{Driver, DriverState};
+use super::{Driver, DriverState, Trouble};
 use crate::configuration::Configuration;
 use crate::core::{Role, Timeouts};
 use crate::rule::{CommitRule, NodeId, Part};
@@ -53,7 +53,7 @@ pub struct RoleView {
     /// Whether new writes have to wait because another node is about to take over.
     pub is_handing_over: bool,
     /// Why the node cannot do its part.
-    pub trouble: Option<String>,
+    pub trouble: Option<Trouble>,
 }
 
 /// The roles as `status` names them.
@@ -249,32 +249,6 @@ impl Driver {
             }
             *view = new;
             changed
-        });
-    }
-
-    /// Reports trouble that the server has found, in place of `old`, which it found before. Trouble that the driver has found
-    /// takes precedence.
-    pub fn replace_trouble(&self, old: Option<&str>, new: Option<&str>) {
-        self.role.send_if_modified(|view| {
-            let current = view.trouble.as_deref();
-            let changes = current != new && (current.is_none() || current == old);
-            if changes {
-                view.trouble = new.map(str::to_owned);
-            }
-            changes
-        });
-    }
-
-    pub(super) fn set_trouble(&self, trouble: Option<String>) {
-        self.role.send_if_modified(|view| {
-            if view.trouble == trouble {
-                return false;
-            }
-            if let Some(text) = &trouble {
-                tracing::debug!(trouble = %text, "trouble");
-            }
-            view.trouble = trouble;
-            true
         });
     }
 

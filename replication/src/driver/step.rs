@@ -14,7 +14,7 @@ use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
 use mainstay_tasks::{block_in_place, spawn_blocking};
 
 use super::planted::{Bug, planted};
-use super::{Driver, DriverState, FailoverCause, SenderInfo};
+use super::{Driver, DriverState, FailoverCause, SenderInfo, Trouble};
 use crate::core::{ChangeRefusal, Core, Effect, Envelope, Event, LocalFacts, LogEnd, Promise};
 use crate::rule::DiskId;
 
@@ -30,7 +30,7 @@ impl Driver {
         self.compare_clocks(envelope.from, sender);
         let event = Event::Received { envelope: Box::new(envelope), max_format: sender.max_format };
         if let Err(ChangeRefusal(why)) = self.step(event) {
-            self.set_trouble(Some(why));
+            self.set_trouble(Some(Trouble::CannotJoinOrLead(why)));
         }
     }
 

@@ -388,7 +388,7 @@ async fn the_reason_why_a_node_does_not_lead_is_no_trouble_once_it_hears_a_prima
     let (node, _) = only_primary().await;
     let role = node.driver.role();
     node.driver.set_claim(Claim::Denied("why".into()));
-    until("the trouble", || role.borrow().trouble.as_deref() == Some("why")).await;
+    until("the trouble", || role.borrow().trouble == Some(Trouble::CannotJoinOrLead("why".into()))).await;
     let message = Message::Heartbeat {
         epoch: Epoch(9),
         sent: Duration::ZERO,

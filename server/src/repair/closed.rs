@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use mainstay_backup::{Repository, copy_table};
+use mainstay_engine::error::without_advice;
 use mainstay_engine::fs::os::OsFs;
 use mainstay_engine::fs::{File, Fs, LockGuard, OpenMode};
 use mainstay_engine::inspect::{self, Finding, SpacedKey, TableView};
@@ -16,7 +17,6 @@ use mainstay_engine::table::{TableFile, parse_table_name};
 use mainstay_engine::{Env, Error};
 use mainstay_node::codes::Exit;
 use mainstay_node::directory;
-use mainstay_node::service::without_advice;
 use mainstay_replication::driver::SCRATCH_DIR;
 use mainstay_status::format::text::hex;
 use mainstay_tasks::spawn_blocking;

@@ -15,6 +15,7 @@ use mainstay_replication::survival::{AvailabilityImpact, CommitBlocker, Durabili
 use super::EndpointResponse;
 
 use crate::prediction::Assumptions;
+use crate::problems::Problems;
 
 /// What the nodes have answered at one moment.
 #[derive(Clone, Debug)]
@@ -55,8 +56,7 @@ pub struct NodeFacts {
     pub(crate) watermarks: Watermarks,
     /// The ID and the address of the primary, if it is alive as far as this node can tell.
     pub(crate) live_primary: Option<(u64, String)>,
-    /// The node's most serious problem.
-    pub(crate) trouble: Option<String>,
+    pub(crate) problems: Problems,
     pub(crate) damaged_files: u64,
     /// Whether the node is one of several voters.
     pub(crate) votes_with_others: bool,
@@ -471,7 +471,7 @@ impl NodeFacts {
                 archived: s.archived_lsn,
             },
             live_primary: s.has_live_primary.then(|| (s.primary_id, s.primary_addr.clone())),
-            trouble: text(&s.trouble),
+            problems: Problems::of(s),
             damaged_files: s.damaged_files,
             votes_with_others: voters.len() > 1 && voters.contains(&s.node_id),
             transfer: s.transfer.map(|t| (t.done_bytes, t.total_bytes)),

@@ -23,6 +23,7 @@ mod objectives;
 mod overview;
 pub mod period;
 pub mod prediction;
+pub mod problems;
 pub mod recovery;
 mod sentences;
 pub mod spares;

@@ -249,7 +249,7 @@ impl NodeRow {
             applied_lsn: node.watermarks.applied,
             archived_lsn: node.watermarks.archived,
             damaged_files: node.damaged_files,
-            trouble: node.trouble.clone().unwrap_or_default(),
+            trouble: node.problems.summary().unwrap_or_default(),
             ..seen
         }
     }
@@ -269,6 +269,7 @@ impl NodeRow {
 mod tests {
     use super::*;
     use crate::judge::tests::{archive, cluster, node, primary};
+    use crate::problems::{Problem, ProblemKind};
 
     #[test]
     fn each_node_is_listed_once() {
@@ -305,7 +306,7 @@ mod tests {
         archive(&mut facts).repository.is_on_own_disk = true;
         let shown = ClusterOverview::of(&facts);
         assert_eq!((shown.verdict, shown.attention.len(), shown.notes().count()), (Verdict::Ok, 0, 1));
-        node(&mut facts, 2).trouble = Some("the disk is full".into());
+        node(&mut facts, 2).problems.0.push(Problem::new(ProblemKind::DiskFull, "the disk is full"));
         let shown = ClusterOverview::of(&facts);
         assert_eq!(shown.verdict, Verdict::Warning);
         assert_eq!(shown.attention, ["node 2: the disk is full; see `mainstay runbook node-in-trouble`"]);

@@ -273,7 +273,7 @@ fn a_replica_that_no_longer_has_the_log_of_its_transfer_keeps_its_data_and_fetch
     play(async {
         let (w, [_, damaged, behind]) = write_during_a_repair(4 << 10, 200).await;
         let trouble = w.until("a failed transfer", || w.driver(damaged)?.role.borrow().trouble.clone()).await;
-        assert!(trouble.contains("raise storage.retained_log_bytes"), "{trouble}");
+        assert!(trouble.why().contains("raise storage.retained_log_bytes"), "{trouble:?}");
         until_restart(&w, damaged).await;
         w.start(behind);
         w.settle().await;
@@ -369,13 +369,13 @@ fn a_node_that_has_run_without_its_disk_rejoins_with_it_as_it_advises() {
         w.machine(late).fs = disk;
         w.start(late);
         let advice = w.until("advice", || w.driver(late)?.role.borrow().trouble.clone()).await;
-        assert!(advice.contains("another data directory") && advice.contains("--rejoin"), "{advice}");
+        assert!(advice.why().contains("another data directory") && advice.why().contains("--rejoin"), "{advice:?}");
         w.kill(late);
         w.machine(late).settings.core_options.rejoin = true;
         w.start(late);
         let trouble = || w.driver(late)?.role.borrow().trouble.clone();
         let before = w.ledger.lock().end().lsn;
-        assert!(w.until("a refusal", trouble).await.contains("wait 10 s"));
+        assert!(w.until("a refusal", trouble).await.why().contains("wait 10 s"));
         w.writes(5).await;
         assert!(applied(&w, late) < before, "it follows in the place of the member");
         until_all_vote(&w).await;

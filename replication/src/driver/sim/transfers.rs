@@ -165,7 +165,7 @@ fn a_transfer_whose_log_is_gone_ends_early_and_says_why() {
         w.process(learner).stall_disk(ms(10_000));
         w.writes(150).await;
         let trouble = w.until("a failed transfer", || w.driver(learner)?.role.borrow().trouble.clone()).await;
-        assert!(trouble.contains("than node 1 retains; raise storage.retained_log_bytes"), "{trouble}");
+        assert!(trouble.why().contains("than node 1 retains; raise storage.retained_log_bytes"), "{trouble:?}");
         assert!(w.driver(learner).unwrap().store().is_none());
         until_all_vote(&w).await;
         w.settle().await;

@@ -419,7 +419,7 @@ impl World {
                 let members: Vec<_> = rule.members.iter().map(|m| (m.node.0, m.part, m.in_sync)).collect();
                 format!("\n    {} with at least {} of {members:?}", rule.mode, rule.min_in_sync)
             });
-            let trouble = role.trouble.unwrap_or_default();
+            let trouble = role.trouble.map(|trouble| format!("{trouble:?}")).unwrap_or_default();
             let rules = rules.collect::<String>();
             let name = role.role.as_str();
             let epoch = role.epoch;

@@ -7,6 +7,7 @@ use anyhow::{Context, bail};
 use mainstay_client::Client;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_status::format::plural::counted;
+use mainstay_status::problems::{ProblemKind, Problems};
 
 use super::failover::new_primary;
 use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun};
@@ -44,10 +45,13 @@ pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackDa
     let node = cluster.nodes.iter().find(|n| n.id == NODE).context("there is no node with a volume")?;
     let filled_us = run.fault(format!("the disk of the primary, node {NODE}, is filled")).await?;
     volume.fill(node).await?;
-    let reports = || async { client.status(&node.client).await.ok().map(|s| s.trouble).filter(|t| t.contains("full")) };
+    let reports = || async {
+        let problems = Problems::of(&client.status(&node.client).await.ok()?);
+        problems.0.into_iter().find(|problem| problem.kind == ProblemKind::DiskFull)
+    };
     let hands_over = async {
-        let trouble = wait_for("the status to show the full disk", STEP_TIMEOUT, reports).await?;
-        run.mark(format!("node {NODE} reports: {trouble}"));
+        let problem = wait_for("the status to show the full disk", STEP_TIMEOUT, reports).await?;
+        run.mark(format!("node {NODE} reports: {problem}"));
         new_primary(&cluster, NODE, &client, epoch).await
     };
     tokio::select! {

@@ -4,13 +4,15 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
+use mainstay_proto::typed::ErrorReason;
 use mainstay_proto::v1::Quota;
 use mainstay_status::format::text::escaped;
 
 use super::audit::AuditEntry;
 use super::meter::{CallerId, MeterHandle};
+use super::users::SUSPENDED;
 use super::users::UserRights;
-use super::{AccessGate, Action, Credential, KeyScope, Permissions, Role, SUSPENDED};
+use super::{AccessGate, Action, Credential, KeyScope, Permissions, Role};
 use crate::net::{CallerCertificate, CertificateKind, Connection};
 use crate::service::traffic::RequestSender;
 use crate::service::{Code, Failure, RetryClass};
@@ -183,7 +185,9 @@ impl Caller {
                 self.notes.is_suspended.store(true, Relaxed);
                 Permissions { role: Role::Monitor, ..Permissions::ALL }
             }
-            UserRights::Suspended { .. } => return Err(unauthenticated(SUSPENDED)),
+            UserRights::Suspended { .. } => {
+                return Err(Failure { reason: Some(ErrorReason::UserSuspended), ..unauthenticated(SUSPENDED) });
+            }
         };
         self.notes.user.get_or_init(|| (CallerId::User(name), permissions.quota));
         Ok(permissions)

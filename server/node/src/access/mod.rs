@@ -34,7 +34,7 @@ use meter::CallerMeters;
 pub use pass::{CallKind, CallPermit, PipelinePermit};
 pub use rules::{Action, KeyScope, Permissions, Role};
 pub(crate) use users::secret;
-pub use users::{AccountManager, SUSPENDED, UserTable, suspended_users};
+pub use users::{AccountManager, UserTable, suspended_users};
 
 /// Authenticates and authorizes the callers of a node, and applies their quotas. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -33,8 +33,8 @@ const SALT: u8 = SystemKey::Salt as u8;
 /// Every token starts with this text, so that scanners for leaked secrets can find it.
 pub(super) const TOKEN_PREFIX: &str = "mainstay_";
 
-/// The message for a suspended user. The guides tell programs to recognize it by its first four words.
-pub const SUSPENDED: &str = "the user is suspended, because the data was restored or writes were lost; an administrator has to \
+/// The message for a suspended user. Programs may recognize it by its first four words, which the manual promises.
+pub(super) const SUSPENDED: &str = "the user is suspended, because the data was restored or writes were lost; an administrator has to \
                              confirm the users with `mainstay user confirm`";
 
 /// Maximum number of users, of tokens of a user, and of prefixes of a user. All users must fit into a message.

@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use mainstay_engine::error::without_advice;
 use mainstay_engine::inspect::{CutTailFile, RecordFile, cut_tails};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
@@ -12,7 +13,7 @@ use mainstay_tasks::{block_in_place, blocking};
 use tokio::sync::mpsc;
 
 use super::Node;
-use crate::service::{Failure, RecordChange, RoleChecks, without_advice};
+use crate::service::{Failure, RecordChange, RoleChecks};
 
 /// A file with lost records, or a directory with the whole data that contains them.
 #[derive(Clone, Debug, PartialEq, Eq)]

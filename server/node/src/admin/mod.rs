@@ -28,6 +28,7 @@ use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_replication::rule::NodeId;
 use mainstay_replication::survival::AvailabilityImpact;
 use mainstay_status::format::size::millis_up;
+use mainstay_status::problems::{Problem, ProblemKind, Problems};
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
 
@@ -192,11 +193,13 @@ impl Node {
         if let Some(expired) = self.tls.as_ref().and_then(|tls| tls.expired()) {
             status.tolerated_failures = 0;
             status.zones.iter_mut().for_each(|zone| zone.can_fail = false);
-            status
-                .if_lost
-                .iter_mut()
-                .for_each(|cost| (cost.writes, cost.wait_ms) = (AvailabilityImpact::Stop.as_str().to_owned(), 0));
-            status.trouble = if status.trouble.is_empty() { expired } else { format!("{expired}; {}", status.trouble) };
+            for cost in &mut status.if_lost {
+                cost.writes = AvailabilityImpact::Stop.as_str().to_owned();
+                cost.wait_ms = 0;
+            }
+            let mut problems = Problems::of(&status);
+            problems.0.insert(0, Problem::new(ProblemKind::CertificateExpired, expired));
+            problems.write_to(&mut status);
         }
         bounded_loss::add_to_status(&self.driver, &mut status);
         self.losses.add_to_status(&mut status);

@@ -8,6 +8,7 @@ use mainstay_proto::v1::admin_client::AdminClient;
 use mainstay_proto::v1::{DiagnoseRequest, DiagnoseResponse, Member, TrafficRequest, TrafficResponse};
 use mainstay_replication::rule::Part;
 use mainstay_status::facts::{ArchiveFacts, ClusterFacts, PrimaryFacts, TestRestore};
+use mainstay_status::problems::Problems;
 use mainstay_status::recovery::{self, RecoverySummary};
 use mainstay_status::tiles::Tiles;
 use mainstay_status::{ClusterOverview, primary};
@@ -325,7 +326,7 @@ impl MemberView {
             console: None,
             data_bytes: storage.map(|s| s.table_bytes.saturating_add(s.memtable_bytes)),
             log_bytes: storage.map(|s| s.log_bytes),
-            trouble: status.map(|s| s.trouble.clone()).unwrap_or_default(),
+            trouble: status.and_then(|s| Problems::of(s).summary()).unwrap_or_default(),
             is_backing_up: sample(metrics, "mainstay_backup_running").map(|running| running > 0.0),
             lag_records: peer.map(|p| p.lag_records),
             lag_ms: peer.and_then(|p| p.lag_ms),

@@ -17,7 +17,7 @@ pub(super) fn add(m: &mut SampleWriter<'_>, s: &StatusResponse) {
     m.gauges("role", "1 for the current role of this node, 0 for the others", roles);
     m.gauge("epoch", "Epoch that this node leads or follows", s.epoch as f64);
     m.gauge("starts", "How often the node was started with this data directory", s.starts as f64);
-    m.gauge("has_trouble", "1 if this node cannot do its part; `mainstay status` says why", is(!s.trouble.is_empty()));
+    m.gauge("has_trouble", "1 if this node cannot do its part; `mainstay status` says why", is(!s.problems.is_empty()));
     let other = is(!s.other_cluster.is_empty());
     m.gauge("other_cluster", "1 if another cluster continues the same data; `mainstay status` says which", other);
     let help = "1 if backups would change or stop if this node became the primary; `mainstay status` says why";

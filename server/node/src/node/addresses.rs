@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use futures::future::join_all;
 use mainstay_replication::core::Timeouts;
-use mainstay_replication::driver::Driver;
+use mainstay_replication::driver::{Driver, Trouble};
 
 use crate::config::{Config, ConfigError};
 use crate::host::{IdentifyError, PeerClient, PeerIdentity};
@@ -49,11 +49,12 @@ impl NodeAddresses<'_> {
                     None => self.check_others().await,
                     found => found,
                 };
-                driver.replace_trouble(reported.as_deref(), found.as_deref());
+                let found = found.map(Trouble::WrongAddress);
+                driver.replace_trouble(reported.as_ref(), found.as_ref());
                 reported = found;
                 tokio::time::sleep(Timeouts::SITE.timeout).await;
             }
-            driver.replace_trouble(reported.as_deref(), None);
+            driver.replace_trouble(reported.as_ref(), None);
             if let Some(why) = self.check_own().await {
                 tracing::warn!("{why}");
             }

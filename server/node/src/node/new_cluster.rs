@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::bail;
 use mainstay_backup::{Error, Repository};
 use mainstay_replication::core::{Claim, Timeouts};
-use mainstay_replication::driver::{Driver, ExitReason};
+use mainstay_replication::driver::{Driver, ExitReason, Trouble};
 use mainstay_status::format::text::shell_word;
 
 use crate::archive::Archive;
@@ -90,11 +90,12 @@ impl<'a> ClusterFounder<'a> {
             return std::future::pending().await;
         };
         self.driver.set_claim(Claim::Denied(why.clone()));
+        let refused = Trouble::CannotJoinOrLead(why.clone());
         let mut role = self.driver.role();
         let mut ready = self.driver.ready();
         tokio::select! {
             // All nodes in `--peers` are empty, too.
-            _ = role.wait_for(|r| r.trouble.as_ref() == Some(&why)) => bail!(why),
+            _ = role.wait_for(|r| r.trouble.as_ref() == Some(&refused)) => bail!(why),
             _ = ready.wait_for(|ready| *ready) => self.driver.set_claim(Claim::Undisputed),
         }
         std::future::pending().await

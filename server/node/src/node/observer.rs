@@ -141,7 +141,7 @@ impl Observer {
     fn compare(&mut self, s: StatusResponse, disk: Option<DiskUsage>, now: Duration) -> NewEvents {
         let mut out = Vec::new();
         self.compare_role(&s, now, &mut out);
-        match self.trouble.update(!s.trouble.is_empty(), now, MISSING_AFTER) {
+        match self.trouble.update(!s.problems.is_empty(), now, MISSING_AFTER) {
             Some(true) => out.push((Kind::Trouble, s.trouble.clone())),
             Some(false) => out.push((Kind::TroubleEnded, "the problem of this node is over".to_owned())),
             None => {}

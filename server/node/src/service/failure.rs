@@ -3,6 +3,7 @@
 //! Messages must not contain keys or values, because they end up in logs.
 
 use mainstay_engine::{Error, Lsn};
+use mainstay_proto::typed::ErrorReason;
 
 pub use crate::codes::Code;
 use crate::limits::Limit;
@@ -36,6 +37,8 @@ impl RetryClass {
 pub struct Failure {
     /// What went wrong.
     pub code: Code,
+    /// Tells apart the causes of one code, where clients must act on the difference.
+    pub reason: Option<ErrorReason>,
     /// Whether the operation was executed, and whether a retry is safe.
     pub class: RetryClass,
     /// What happened, and what to do next.
@@ -71,6 +74,7 @@ impl Failure {
     pub fn new(code: Code, class: RetryClass, message: impl Into<String>) -> Self {
         Self {
             code,
+            reason: None,
             class,
             message: message.into(),
             primary: String::new(),
@@ -122,12 +126,6 @@ impl Failure {
     pub(crate) fn bad(message: impl Into<String>) -> Self {
         Self::new(Code::BadRequest, RetryClass::NeverRetry, message)
     }
-}
-
-/// Removes the engine's advice from its description of damage. The server has better advice.
-#[must_use]
-pub fn without_advice(text: &str) -> &str {
-    text.strip_suffix("; restore this node from a replica or a backup").unwrap_or(text)
 }
 
 impl From<mainstay_tasks::AbortError> for Failure {

@@ -38,7 +38,7 @@ use crate::metrics::{Metrics, RequestKind};
 use crate::net::{IncompleteRequests, ReplyBudget};
 use traffic::{Execution, RequestCount};
 
-pub use failure::{Code, CurrentValue, Failure, RetryClass, without_advice};
+pub use failure::{Code, CurrentValue, Failure, RetryClass};
 pub use history::{HISTORY_VALUE_BYTES, HistoryQuery, KeyChange, KeyHistory};
 pub use lease::{
     LEASE_TTL_MAX, Lease, LeaseOwner, LeaseState, RevokeResult, detach as detach_from_lease, exists as lease_exists,

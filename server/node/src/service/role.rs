@@ -5,6 +5,7 @@ use std::sync::Arc;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, Lsn};
 use mainstay_replication::driver::{Driver, RoleName};
+use mainstay_status::problems::Problem;
 
 use super::{Code, Failure, RetryClass};
 
@@ -23,7 +24,8 @@ pub(crate) trait RoleChecks {
 impl RoleChecks for Driver {
     fn require_store(&self) -> Result<&Arc<Store>, Failure> {
         self.store().ok_or_else(|| {
-            let why = self.role().borrow().trouble.clone().unwrap_or_else(|| "the node is starting".into());
+            let problem = self.role().borrow().trouble.as_ref().map(Problem::from);
+            let why = problem.map_or_else(|| "the node is starting".into(), |problem| problem.to_string());
             Failure::not_ready(format!("this node has no data yet: {why}"))
         })
     }
@@ -39,7 +41,7 @@ impl RoleChecks for Driver {
         }
         let role = role.clone();
         let known = role.primary.map_or_else(String::new, |p| format!("; the primary is node {p}"));
-        let trouble = role.trouble.map_or_else(String::new, |t| format!(" ({t})"));
+        let trouble = role.trouble.map_or_else(String::new, |t| format!(" ({})", Problem::from(&t)));
         let mut f = Failure::new(
             Code::NotPrimary,
             RetryClass::NotExecuted,

@@ -19,6 +19,7 @@ use futures::future::LocalBoxFuture;
 use mainstay_backup::timers;
 use mainstay_engine::Env;
 use mainstay_replication::driver::Driver;
+use mainstay_status::problems::Problem;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -240,7 +241,8 @@ impl Shell {
 /// Returns what the node is doing, and what keeps it from going on.
 fn activity(node: &Node, driver: &Driver) -> Option<String> {
     let activity = node.activity()?;
-    let trouble = driver.role().borrow().trouble.clone().filter(|_| node.archive.standby().is_none());
+    let trouble =
+        driver.role().borrow().trouble.as_ref().map(Problem::from).filter(|_| node.archive.standby().is_none());
     Some(trouble.map_or_else(|| activity.clone(), |trouble| format!("{activity} ({trouble})")))
 }
 

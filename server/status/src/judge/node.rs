@@ -5,6 +5,7 @@ use mainstay_replication::core::SYNC_TIME_MAX;
 use crate::facts::{NodeFacts, PrimaryFacts, RemoteTableFacts, Role, StandbyFacts};
 use crate::format::plural::counted_as;
 use crate::format::size;
+use crate::problems::ProblemKind;
 use crate::{Finding, HOOK_WAITS, Kind};
 
 /// Lag behind the archive, in milliseconds, above which a standby needs attention.
@@ -17,7 +18,7 @@ pub(super) fn own_state(addr: &str, node: &NodeFacts) -> Vec<Finding> {
     let damage = || {
         (node.damaged_files > 0).then(|| format!("{} damaged", counted_as(node.damaged_files, "file is", "files are")))
     };
-    out.extend(node.trouble.clone().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
+    out.extend(node.problems.summary().or_else(damage).map(|what| Finding::new(kind, format!("node {id}: {what}"))));
     out.extend(node.votes_with_others.then(|| slow_disk(node)).flatten());
     out.extend(node.needed_memory_limit.map(|bytes| low_memory(id, bytes)));
     out.extend(
@@ -66,10 +67,10 @@ fn slow_disk(node: &NodeFacts) -> Option<Finding> {
     (time > SYNC_TIME_MAX).then(|| Finding::new(Kind::DiskSlow, text))
 }
 
-/// Names another cluster that continues the same data. A node that must not lead because of it has that as its trouble.
+/// Names another cluster that continues the same data. A node that must not lead because of it has that among its problems already.
 pub(super) fn other_cluster(node: &NodeFacts) -> Option<Finding> {
-    let is_new = |other: &&String| node.trouble.as_ref().is_none_or(|trouble| !trouble.contains(*other));
-    Some(Finding::new(Kind::TwoClusters, node.other_cluster.as_ref().filter(is_new)?))
+    let other = node.other_cluster.as_ref()?;
+    (!node.problems.has(ProblemKind::OtherCluster)).then(|| Finding::new(Kind::TwoClusters, other))
 }
 
 /// Says why backups would change or stop if this node became the primary.

@@ -11,6 +11,7 @@ use crate::facts::{
     ArchiveFacts, FailureDomain, LinkFacts, NewestBaseBackup, RemoteTableFacts, ReportedValue, RepositoryDamage, Role,
     StandbyFacts, TestRestore,
 };
+use crate::problems::{Problem, ProblemKind};
 use crate::{EndpointResponse, Level};
 
 /// The answers of a cluster in mode `quorum` in which all is well. Node 1 is the primary.
@@ -66,6 +67,16 @@ fn answers(nodes: u64) -> Vec<EndpointResponse> {
 
 pub(crate) fn cluster(nodes: u64) -> ClusterFacts {
     ClusterFacts::new(&answers(nodes), 1_000_000)
+}
+
+fn has_problem(facts: &mut ClusterFacts, id: u64, kind: ProblemKind, detail: &str) {
+    node(facts, id).problems.0.push(Problem::new(kind, detail));
+}
+
+/// Lets node 1 know of another cluster, and gives it a problem.
+fn has_rival(facts: &mut ClusterFacts, kind: ProblemKind, detail: &str) {
+    node(facts, 1).other_cluster = Some("a rival".into());
+    has_problem(facts, 1, kind, detail);
 }
 
 pub(crate) fn node(facts: &mut ClusterFacts, id: u64) -> &mut NodeFacts {
@@ -256,8 +267,8 @@ const TABLE: &[Row] = &[
     (2, |f| _ = f.endpoints.remove(0), &[(Kind::NoPrimary, "no primary")]),
     (2, |f| node(f, 2).identity.as_mut().unwrap().cluster = "d".into(), &[(Kind::TwoClusters, "n2 to d")]),
     (1, |f| node(f, 1).other_cluster = Some("a rival".into()), &[(Kind::TwoClusters, "a rival")]),
-    (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("expired; a rival".into())), &[(Kind::NodeInTrouble, "a rival")]),
-    (1, |f| (node(f, 1).other_cluster, node(f, 1).trouble) = (Some("a rival".into()), Some("full".into())), &[(Kind::NodeInTrouble, "full"), (Kind::TwoClusters, "a rival")]),
+    (1, |f| { has_rival(f, ProblemKind::CertificateExpired, "expired"); has_problem(f, 1, ProblemKind::OtherCluster, "a rival") }, &[(Kind::NodeInTrouble, "a rival")]),
+    (1, |f| has_rival(f, ProblemKind::DiskFull, "full"), &[(Kind::NodeInTrouble, "full"), (Kind::TwoClusters, "a rival")]),
 
     // The cluster is as safe as its operator believes.
     (1, |f| primary(f).awaited_mode = Some("sync --min-in-sync 2".into()), &[(Kind::ModeLowered, "lowered mode sync --min-in-sync 2")]),
@@ -285,7 +296,7 @@ const TABLE: &[Row] = &[
 
     // No node knows of damage.
     (2, |f| node(f, 2).damaged_files = 1, &[(Kind::DataDamaged, "node 2")]),
-    (2, |f| (node(f, 2).damaged_files, node(f, 2).trouble) = (1, Some("table 7".into())), &[(Kind::DataDamaged, "table 7")]),
+    (2, |f| { node(f, 2).damaged_files = 1; has_problem(f, 2, ProblemKind::Damage, "table 7") }, &[(Kind::DataDamaged, "table 7")]),
     (1, |f| node(f, 1).remote = Some(remote()), &[(Kind::DataRemote, "2 tables")]),
     (1, |f| (node(f, 1).remote, node(f, 1).transfer) = (Some(remote()), Some((1, 9))), &[(Kind::DataRemote, "from the primary instead")]),
     (3, |f| archive(f).unused_points = vec!["instant-1".into()], &[(Kind::UnusedRestorePoint, "backup unpin instant-1")]),

@@ -5,6 +5,7 @@
 pub(super) mod bounded_loss;
 mod needed_log;
 mod own_settings;
+mod problems;
 mod repository;
 mod survival;
 mod zones;
@@ -26,14 +27,12 @@ use mainstay_replication::configuration::NEWEST_FORMAT;
 use mainstay_replication::core::SPARE_AFTER;
 use mainstay_replication::driver::{ClockDifference, ClusterView, Driver, PeerProgress, RoleName, SlowPhase};
 use mainstay_replication::rule::{CommitRule, Member};
-use mainstay_status::format::plural::counted;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::archive::test_restore::TestRestoreResult;
 use crate::archive::{Archive, BaseBackupState};
-use crate::service::without_advice;
 
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -90,7 +89,6 @@ async fn state(node: &Node) -> v1::StatusResponse {
         degraded: leads && cluster.is_degraded,
         members: rule.map(|r| members(r, leads.then_some(&cluster))).unwrap_or_default(),
         spare_after_ms: rule.map_or(0, spare_after_ms),
-        trouble: role.trouble.unwrap_or_default(),
         starts: driver.starts(),
         transfer: transfer(driver),
         sync_time_us: u64::try_from(driver.sync_time().as_micros()).ok(),
@@ -113,11 +111,6 @@ async fn state(node: &Node) -> v1::StatusResponse {
         if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
             lag_ms = archive_lag_ms(store, archive.sessions.archived().get(), archiver, disk_query).await;
         }
-        let damaged = store.damage();
-        out.damaged_files = damaged.len() as u64;
-        if out.trouble.is_empty() {
-            out.trouble = trouble(store, &damaged).unwrap_or_default();
-        }
         out.storage = Some(storage(store));
     }
     if let Some(rule) = rule.filter(|_| leads) {
@@ -129,6 +122,10 @@ async fn state(node: &Node) -> v1::StatusResponse {
         out.archive = Some(of_archive(node, leads, repository, archiver, lag_ms).await);
     }
     set_origin(archive, &mut out);
+    let store = driver.store().map(Arc::as_ref);
+    let damaged = store.map(Store::damage).unwrap_or_default();
+    out.damaged_files = damaged.len() as u64;
+    problems::find(role.trouble.as_ref(), &out.other_cluster, store, &damaged).write_to(&mut out);
     out.hook_waits = archive.ownership.hook_waits_for_repository(driver);
     out
 }
@@ -250,28 +247,6 @@ fn storage(store: &Store) -> v1::StorageStatus {
         history_floor_lsn: store.tree().history_floor().0,
         needed_memory_limit: store.tree().needed_memory_limit().unwrap_or(0),
     }
-}
-
-/// Describes the most serious problem of the store.
-fn trouble(store: &Store, damaged: &[String]) -> Option<String> {
-    let unread = || {
-        let first = store.scrub_unread().into_iter().next()?;
-        Some(format!("the scrub could not read all files, and the next pass tries again: {first}"))
-    };
-    damage(damaged)
-        .or_else(|| store.space().trouble())
-        .or_else(|| store.open_files().trouble())
-        .or_else(unread)
-        .or_else(|| store.tree().compaction_trouble())
-}
-
-fn damage(all: &[String]) -> Option<String> {
-    let first = without_advice(all.first()?);
-    let more = if all.len() > 1 { format!(" (and {})", counted(all.len() - 1, "more file")) } else { String::new() };
-    Some(format!(
-        "damage on this node's disk: {first}{more}; reads of the damaged data fail; run `mainstay repair` to replace \
-         it with a good copy"
-    ))
 }
 
 /// Returns the age of the oldest committed record that is not archived, or of an earlier one if the log has released that record.

@@ -3,12 +3,13 @@
 
 use mainstay_proto::etcd::auth_server::Auth;
 use mainstay_proto::etcd::{AuthStatusRequest, AuthStatusResponse, AuthenticateRequest, AuthenticateResponse};
+use mainstay_proto::typed::ErrorReason;
 use tonic::{Request, Response, Status};
 
 use super::EtcdApi;
 use super::error::{Error, status};
 use super::guard::AUTHENTICATE;
-use crate::access::{Credential, SUSPENDED};
+use crate::access::Credential;
 use crate::service::Code;
 
 #[tonic::async_trait]
@@ -34,7 +35,7 @@ impl Auth for EtcdApi {
         match self.gate.authenticate(Credential::Token(token), from, AUTHENTICATE).check_token_of(name) {
             Ok(()) => Ok(Response::new(AuthenticateResponse { header: self.header_now(), token: text })),
             // The password is right. With the code `Unauthenticated`, clients would log in again without end.
-            Err(failure) if failure.message == SUSPENDED => {
+            Err(failure) if failure.reason == Some(ErrorReason::UserSuspended) => {
                 Err(Status::invalid_argument(format!("mainstay: {failure}")))
             }
             Err(failure) if failure.code == Code::Unauthenticated => Err(Error::LoginFailed.into()),

@@ -15,6 +15,8 @@ use crate::service::{Code, Failure, RetryClass};
 pub(super) struct ErrorBody {
     error: String,
     code: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
     /// Client address of the primary, if the request must go there.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) primary: String,
@@ -40,6 +42,7 @@ impl From<Failure> for ErrorBody {
             ending: Some(Ending::Failed(failure.counted_code())),
             error: failure.message,
             code: failure.code.as_str(),
+            reason: failure.reason.map(|reason| reason.as_str()),
             primary: failure.primary,
             primary_http: None,
             condition: failure.current.as_ref().map(|current| current.condition),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mainstay_engine::error::without_advice;
 use mainstay_engine::inspect::SpacedKey;
 use mainstay_engine::store::ScrubPass;
 use mainstay_engine::tree::DamagedTable;
@@ -17,7 +18,7 @@ use crate::access::{Action, KeyScope};
 use crate::admin::{LostWritesFile, Node};
 use crate::protocols::guard;
 use crate::service::metadata::PortableMetadata;
-use crate::service::{ChangeOperation, Failure, RecordChange, without_advice};
+use crate::service::{ChangeOperation, Failure, RecordChange};
 
 /// Implements `mainstay.v1.Admin`.
 #[derive(Clone, Debug)]

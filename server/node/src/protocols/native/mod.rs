@@ -55,6 +55,7 @@ pub fn status(f: Failure) -> Status {
 fn detail(f: Failure) -> ErrorDetail {
     ErrorDetail {
         code: f.code.as_str().to_owned(),
+        reason: f.reason.map(|reason| reason.to_string()).unwrap_or_default(),
         class: f.class.as_str().to_owned(),
         primary: f.primary,
         epoch: f.epoch,

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use mainstay_engine::batch::Keyspace;
+use mainstay_engine::error::without_advice;
 use mainstay_engine::store::Store;
 use mainstay_engine::table::{Overrun, parse_table_name};
 use mainstay_engine::tree::View;
@@ -26,7 +27,7 @@ use tokio::sync::mpsc;
 
 use super::metadata::PortableMetadata;
 use super::traffic::{Kind, OperationKeys, RequestSender};
-use super::{Code, Failure, RetryClass, RoleChecks, Service, deadline, without_advice};
+use super::{Code, Failure, RetryClass, RoleChecks, Service, deadline};
 use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 pub(crate) use disk::DISK_READS_MAX;
