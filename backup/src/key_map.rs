@@ -2,39 +2,21 @@
 
 use std::ops::Range;
 
+use mainstay_engine::{KeyBound, KeyRange};
 use rangemap::RangeMap;
-
-/// A bound of a key range: a key, or the end of the keyspace.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum KeyBound {
-    /// This key.
-    Key(Vec<u8>),
-    /// After all keys.
-    End,
-}
 
 /// Gives ranges of keys a value.
 pub type KeyMap<V> = RangeMap<KeyBound, V>;
 
-impl KeyBound {
-    /// Returns the range of one key.
-    #[must_use]
-    pub fn only(key: &[u8]) -> Range<Self> {
-        Self::between(key, &[key, &[0]].concat())
-    }
+/// Returns a range in the form that a [`KeyMap`] takes.
+#[must_use]
+pub fn to_span(range: KeyRange) -> Range<KeyBound> {
+    KeyBound::Key(range.start)..range.end
+}
 
-    /// Returns a range. An empty `end` means the end of the keyspace.
-    #[must_use]
-    pub fn between(start: &[u8], end: &[u8]) -> Range<Self> {
-        Self::Key(start.to_vec())..if end.is_empty() { Self::End } else { Self::Key(end.to_vec()) }
-    }
-
-    /// Returns the key, or nothing for the end of the keyspace.
-    #[must_use]
-    pub fn bytes(&self) -> &[u8] {
-        match self {
-            Self::Key(key) => key,
-            Self::End => &[],
-        }
-    }
+/// Returns the keys of an entry of a [`KeyMap`].
+#[must_use]
+pub fn of_span(span: &Range<KeyBound>) -> KeyRange<&[u8]> {
+    // The map has no empty spans, so each one starts at a key.
+    KeyRange { start: span.start.key().unwrap_or_default(), end: span.end.borrowed() }
 }

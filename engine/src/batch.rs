@@ -4,6 +4,7 @@
 //! by the value envelope (put) or the end key (range delete), both as varint length + bytes. If a key occurs more
 //! than once, the last operation wins.
 
+use crate::KeyRange;
 use crate::codec::{Cursor, Malformed, put_slice, put_varint, varint_len};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_OPS_MAX, KEY_BYTES_MAX, METADATA_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::lsn::{CommitTs, Lsn};
@@ -52,14 +53,12 @@ pub enum Op<'a> {
         /// The key.
         key: &'a [u8],
     },
-    /// Removes all keys in `start..end` (`end` exclusive; an empty `end` means the end of the keyspace).
+    /// Removes all keys in a range.
     DeleteRange {
         /// Keyspace of the keys.
         keyspace: Keyspace,
-        /// First key removed.
-        start: &'a [u8],
-        /// First key kept; empty for the end of the keyspace.
-        end: &'a [u8],
+        /// The keys. It is never empty.
+        range: KeyRange<&'a [u8]>,
     },
 }
 
@@ -71,11 +70,7 @@ impl<'a> Op<'a> {
         match *self {
             Op::Put { keyspace, key: k, envelope } if keyspace == space && k == key => Some(Some(envelope)),
             Op::Delete { keyspace, key: k } if keyspace == space && k == key => Some(None),
-            Op::DeleteRange { keyspace, start, end }
-                if keyspace == space && start <= key && (end.is_empty() || key < end) =>
-            {
-                Some(None)
-            }
+            Op::DeleteRange { keyspace, range } if keyspace == space && range.contains(key) => Some(None),
             Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => None,
         }
     }
@@ -249,19 +244,21 @@ impl Batch {
     /// # Errors
     /// The exceeded limit, or an empty range; the batch is unchanged then.
     pub fn delete_range(&mut self, start: &[u8], end: &[u8]) -> Result<&mut Self, LimitError> {
-        self.delete_range_in(Keyspace::USER, start, end)
+        self.delete_range_in(Keyspace::USER, KeyRange::decode(start, end))
     }
 
-    /// Deletes all keys of one keyspace in `start..end`. An empty `end` means the end of the keyspace.
+    /// Deletes all keys of one keyspace in a range.
     ///
     /// # Errors
     /// The exceeded limit, or an empty range; the batch is unchanged then.
-    pub fn delete_range_in(&mut self, keyspace: Keyspace, start: &[u8], end: &[u8]) -> Result<&mut Self, LimitError> {
-        Self::check_key(start)?;
-        Self::check_key(end)?;
-        if !end.is_empty() && end <= start {
+    pub fn delete_range_in(&mut self, keyspace: Keyspace, range: KeyRange<&[u8]>) -> Result<&mut Self, LimitError> {
+        Self::check_key(range.start)?;
+        range.end.key().map(Self::check_key).transpose()?;
+        if range.is_empty() {
             return Err(LimitError::EmptyRange);
         }
+        let start = range.start;
+        let end = range.end.encoded();
         self.check_room(start.len() + end.len())?;
         self.ops.extend_from_slice(&[TAG_DELETE_RANGE, keyspace.0]);
         put_slice(&mut self.ops, start);
@@ -302,7 +299,7 @@ impl Batch {
             match op {
                 Op::Put { keyspace, key, envelope } => kept.put_with(keyspace, key, &Value::decode(envelope)?)?,
                 Op::Delete { keyspace, key } => kept.delete_in(keyspace, key)?,
-                Op::DeleteRange { keyspace, start, end } => kept.delete_range_in(keyspace, start, end)?,
+                Op::DeleteRange { keyspace, range } => kept.delete_range_in(keyspace, range)?,
             };
         }
         Ok(kept)
@@ -421,11 +418,11 @@ fn decode_op<'a>(c: &mut Cursor<'a>) -> Result<Op<'a>, Malformed> {
         TAG_PUT => Ok(Op::Put { keyspace, key, envelope: c.slice(VALUE_BYTES_MAX + 8192)? }),
         TAG_DELETE => Ok(Op::Delete { keyspace, key }),
         TAG_DELETE_RANGE => {
-            let end = c.slice(KEY_BYTES_MAX)?;
-            if !end.is_empty() && end <= key {
+            let range = KeyRange::decode(key, c.slice(KEY_BYTES_MAX)?);
+            if range.is_empty() {
                 return Err(Malformed("empty range"));
             }
-            Ok(Op::DeleteRange { keyspace, start: key, end })
+            Ok(Op::DeleteRange { keyspace, range })
         }
         _ => Err(Malformed("unknown operation")),
     }
@@ -474,7 +471,7 @@ mod tests {
                 let _ = match kind {
                     0 => b.put_with(space, k, &Value::plain(v)),
                     1 => b.delete_in(space, k),
-                    _ => b.delete_range_in(space, k, v),
+                    _ => b.delete_range_in(space, KeyRange::decode(k, v)),
                 };
             }
             let mut out = Vec::new();

@@ -15,7 +15,7 @@ use crate::store::{Newest, Store, WriteId};
 use crate::table::from_memory;
 use crate::tree::{Entry, View};
 use crate::value::Value;
-use crate::{Epoch, Lsn, Result};
+use crate::{Epoch, KeyRange, Lsn, Result};
 
 /// First byte of the index's keys in the system keyspace.
 pub const INDEX: u8 = b'e';
@@ -123,7 +123,7 @@ impl Expiry {
         let mut reached = index_key(INDEX, now.0.saturating_add(1), b"");
         // Other kinds of system keys come before the index.
         let start = self.from.as_slice().max(&[INDEX][..]);
-        let mut due = view.scan(Keyspace::SYSTEM, start.min(&reached), &reached, false);
+        let mut due = view.scan(Keyspace::SYSTEM, KeyRange::decode(start.min(&reached), &reached), false);
         let mut written = None;
         let mut records = 0;
         while records < RECORDS {
@@ -274,7 +274,7 @@ mod tests {
         }
 
         fn index_entries(&self) -> usize {
-            self.store.view().scan(Keyspace::SYSTEM, b"", b"", false).count()
+            self.store.view().scan(Keyspace::SYSTEM, KeyRange::all(), false).count()
         }
     }
 
@@ -357,7 +357,8 @@ mod tests {
         assert!(matches!(view.get(Keyspace::USER, b"b"), Err(Error::Overdue)));
         assert!(view.get(Keyspace::USER, b"a").unwrap().is_some());
         for reverse in [false, true] {
-            let scan = |end: &[u8]| view.scan(Keyspace::USER, b"", end, reverse).collect::<Result<Vec<_>>>();
+            let scan =
+                |end: &[u8]| view.scan(Keyspace::USER, KeyRange::decode(b"", end), reverse).collect::<Result<Vec<_>>>();
             assert!(matches!(scan(b""), Err(Error::Overdue)));
             assert_eq!(scan(b"b").unwrap().len(), 1);
         }
@@ -366,7 +367,7 @@ mod tests {
     #[test]
     fn no_view_shows_a_value_after_a_transaction_that_found_it_expired_is_final() {
         let by_get = |newest: &Newest| newest.get(Keyspace::USER, b"k").unwrap().is_some();
-        let by_scan = |newest: &Newest| newest.scan(Keyspace::USER, b"", b"", false).next().is_some();
+        let by_scan = |newest: &Newest| newest.scan(Keyspace::USER, KeyRange::all(), false).next().is_some();
         for exists in [by_get as fn(&Newest) -> bool, by_scan] {
             let world = World::new();
             world.put(b"k", 5_000);

@@ -42,6 +42,7 @@ cfg_select! {
         mod finding;
         pub mod fs;
         pub mod inspect;
+        mod key_range;
         pub mod limits;
         pub mod log;
         pub mod lsn;
@@ -62,6 +63,7 @@ cfg_select! {
         pub use db::Db;
         pub use env::Env;
         pub use error::{Error, Result};
+        pub use key_range::{KeyBound, KeyRange};
         pub use limits::Options;
         pub use lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
         pub use store::Durability;

@@ -16,7 +16,7 @@ use mainstay_engine::decoders::{Decoder, all};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::tree::Tree;
 use mainstay_engine::value::Value;
-use mainstay_engine::{Env, Lsn, Options, Position};
+use mainstay_engine::{Env, KeyRange, Lsn, Options, Position};
 
 /// Counts the current and the maximum memory of each thread.
 struct Counting;
@@ -209,7 +209,7 @@ fn scans_and_compactions_hold_few_large_values_and_a_paused_scan_none() {
     }
     let scan = |lsn: usize, reverse: bool, pauses: bool| {
         let mut expected = states[lsn].iter();
-        let mut scan = tree.view_at(Lsn(lsn as u64)).unwrap().scan(Keyspace::USER, b"", b"", reverse);
+        let mut scan = tree.view_at(Lsn(lsn as u64)).unwrap().scan(Keyspace::USER, KeyRange::all(), reverse);
         let before = NOW.get();
         while let Some(found) = scan.next_entry().unwrap() {
             let (key, value) = if reverse { expected.next_back() } else { expected.next() }.unwrap();

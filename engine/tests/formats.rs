@@ -15,7 +15,7 @@ use mainstay_engine::inspect;
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::table::verify_table;
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, KeyRange, Lsn, Options, TimelineId};
 
 type State = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -161,7 +161,7 @@ fn versions(dir: &Path) -> Versions {
 }
 
 fn read(store: &Store) -> State {
-    let all = store.view().scan(Keyspace::USER, b"", b"", false).map(|f| f.unwrap());
+    let all = store.view().scan(Keyspace::USER, KeyRange::all(), false).map(|f| f.unwrap());
     all.map(|f| (f.key, Value::decode(&f.envelope).unwrap().data.to_vec())).collect()
 }
 

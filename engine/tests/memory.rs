@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store};
-use mainstay_engine::{ClusterId, Env, Options, TimelineId};
+use mainstay_engine::{ClusterId, Env, KeyRange, Options, TimelineId};
 
 const LIMIT: u64 = 64 << 20;
 /// Allowance for code, threads and allocator overhead.
@@ -101,7 +101,7 @@ fn scan(store: &Store, rng: &SeededRng, over: &AtomicBool) -> u64 {
         let from = rng.next_u64().to_be_bytes();
         let reverse = rng.below(2) == 0;
         let (start, end): (&[u8], &[u8]) = if reverse { (b"", &from) } else { (&from, b"") };
-        let mut scan = store.view().scan(Keyspace::USER, start, end, reverse);
+        let mut scan = store.view().scan(Keyspace::USER, KeyRange::decode(start, end), reverse);
         for _ in 0..[100, 20_000][rng.below(2) as usize] {
             let Some(entry) = scan.next_entry().unwrap() else { break };
             assert!(entry.key.len() == 16 && entry.envelope.len() >= 300);

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::error::ErrorClass;
 use mainstay_engine::store::{Durability, Identity, Store};
-use mainstay_engine::{ClusterId, Env, Error, Options, TimelineId};
+use mainstay_engine::{ClusterId, Env, Error, KeyRange, Options, TimelineId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 fn options() -> Options {
@@ -61,7 +61,7 @@ fn check(store: &Store, model: &Model, what: &str) {
         let found = view.get(Keyspace::USER, &key.to_be_bytes()).unwrap();
         assert!(found.is_some_and(|f| f.envelope.ends_with(value)), "{what}: key {key}");
     }
-    assert_eq!(view.scan(Keyspace::USER, b"", b"", false).count(), model.len(), "{what}");
+    assert_eq!(view.scan(Keyspace::USER, KeyRange::all(), false).count(), model.len(), "{what}");
 }
 
 #[test]

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use mainstay_engine::Lsn;
 use mainstay_engine::tree::Scan;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_tasks::block_in_place;
 
 use super::RestoreOptions;
@@ -61,10 +61,10 @@ impl ArchivedKeys {
         Ok(())
     }
 
-    /// Iterates over the keys in `start..end`, which must have the prefix. The scan keeps its moment while these keys advance. It reads
+    /// Iterates over the keys in a range, which must have the prefix. The scan keeps its moment while these keys advance. It reads
     /// from the disk.
     #[must_use]
-    pub fn scan(&self, start: &[u8], end: &[u8]) -> Scan {
-        self.keys.excerpt.scan_range(start, end)
+    pub fn scan(&self, range: KeyRange<&[u8]>) -> Scan {
+        self.keys.excerpt.scan_range(range)
     }
 }

@@ -9,7 +9,7 @@ use mainstay_engine::exec::Progress;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::tree::{CheckpointFiles, Scan, Tree};
 use mainstay_engine::value::Value;
-use mainstay_engine::{Env, Lsn, Options, Position};
+use mainstay_engine::{Env, KeyRange, Lsn, Options, Position};
 
 use super::{archive_all, primary};
 use crate::restore::ArchivedKeys;
@@ -274,7 +274,7 @@ async fn archived_keys_keep_each_moment_while_they_advance() {
     let mut scans = Vec::new();
     while lsn <= end {
         keys.advance(lsn, end).await.unwrap();
-        scans.push((lsn, keys.scan(b"a/", b"a0")));
+        scans.push((lsn, keys.scan(KeyRange::between(b"a/", b"a0"))));
         lsn = Lsn(lsn.0 + rng.below(30));
     }
     for (lsn, scan) in scans {

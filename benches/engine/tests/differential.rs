@@ -13,7 +13,7 @@ use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store, Workers};
 use mainstay_engine::tree::{ReadOnly, Scan, View};
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, Env, Options, TimelineId};
+use mainstay_engine::{ClusterId, Env, KeyRange, Options, TimelineId};
 use redb::{Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 
 const KEYS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("keys");
@@ -372,7 +372,7 @@ fn same_range(
     let range = if end.is_empty() { table.range(start..) } else { table.range(start..end) }.unwrap();
     let all = range.map(|e| e.map(|(key, value)| (key.value().to_vec(), value.value().to_vec())).unwrap());
     let theirs: Answer = if reverse { all.rev().take(limit).collect() } else { all.take(limit).collect() };
-    let ours = ours(view.scan(Keyspace::USER, start, end, reverse), limit);
+    let ours = ours(view.scan(Keyspace::USER, KeyRange::decode(start, end), reverse), limit);
     same(&ours, &theirs).map_err(|e| format!("reverse {reverse}, from {} to {}: {e}", shown(start), shown(end)))
 }
 

@@ -4,10 +4,10 @@ use std::fmt;
 use std::iter::FusedIterator;
 use std::ops::{Bound, RangeBounds};
 
-use crate::Result;
 use crate::batch::{Keyspace, prefix_end};
 use crate::tree::{Scan, View};
 use crate::value::Value;
+use crate::{KeyRange, Result};
 
 /// A key with its value.
 #[derive(Clone, PartialEq, Eq)]
@@ -121,7 +121,8 @@ impl Iter {
             return Ok(None);
         }
         let (own, other) = if reverse { (&mut self.back, &self.front) } else { (&mut self.front, &self.back) };
-        let scan = own.get_or_insert_with(|| self.view.scan(Keyspace::USER, &self.start, &self.end, reverse));
+        let scan = own
+            .get_or_insert_with(|| self.view.scan(Keyspace::USER, KeyRange::decode(&self.start, &self.end), reverse));
         let Some(entry) = scan.next_entry()? else { return Ok(None) };
         // Both scans read the same keys, so they meet at one.
         if other.as_ref().is_some_and(|other| other.last_key() == entry.key) {

@@ -11,7 +11,7 @@ use crate::limits::BATCH_BYTES_MAX;
 use crate::store::{Newest, Store, WriteId};
 use crate::table::successor;
 use crate::tree::{Entry, View};
-use crate::{Epoch, Lsn, Result};
+use crate::{Epoch, KeyRange, Lsn, Result};
 
 /// The next pass over the index begins after this many index writes per entry that the previous pass kept.
 const WRITES_PER_ENTRY: u64 = 2;
@@ -83,7 +83,8 @@ impl IndexSweep {
             let Some(last) = view.scan_prefix(Keyspace::SYSTEM, &[self.kind], true).next() else { return Ok(None) };
             SweepPass { start: first, end: successor(&last?.key), lsn: view.lsn(), writes }
         };
-        let mut entries = view.scan(Keyspace::SYSTEM, pass.start.as_slice().min(&pass.end), &pass.end, false);
+        let mut entries =
+            view.scan(Keyspace::SYSTEM, KeyRange::decode(pass.start.as_slice().min(&pass.end), &pass.end), false);
         let mut stale = Vec::new();
         let mut bytes = 0;
         let count =

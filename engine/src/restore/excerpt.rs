@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use super::{Builder, InitialContent};
+use crate::KeyRange;
 use crate::batch::{Batch, Keyspace, Op, ops};
 use crate::env::Env;
 use crate::error::Result;
 use crate::limits::Options;
 use crate::lsn::{Lsn, Position};
 use crate::record::{Kind, Record};
-use crate::table::below_end;
 use crate::tree::{Scan, main_tables};
 use crate::value::Value;
 
@@ -93,10 +93,8 @@ impl Excerpt {
                     batch.put_with(Keyspace::USER, key, &Value::decode(envelope)?)?
                 }
                 Op::Delete { keyspace: Keyspace::USER, key } if key.starts_with(prefix) => batch.delete(key)?,
-                Op::DeleteRange { keyspace: Keyspace::USER, start, end }
-                    if start.max(prefix).starts_with(prefix) && below_end(start.max(prefix), end) =>
-                {
-                    batch.delete_range(start, end)?
+                Op::DeleteRange { keyspace: Keyspace::USER, range } if KeyRange::prefix(prefix).overlaps(range) => {
+                    batch.delete_range_in(Keyspace::USER, range)?
                 }
                 _ => continue,
             };
@@ -125,7 +123,7 @@ impl Excerpt {
 
     /// Like [`Excerpt::scan`], for a range within the prefix. Later records do not change what the scan returns.
     #[must_use]
-    pub fn scan_range(&self, start: &[u8], end: &[u8]) -> Scan {
-        self.builder.tree.excerpt_view(self.position.ts).scan(Keyspace::USER, start, end, false)
+    pub fn scan_range(&self, range: KeyRange<&[u8]>) -> Scan {
+        self.builder.tree.excerpt_view(self.position.ts).scan(Keyspace::USER, range, false)
     }
 }

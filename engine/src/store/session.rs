@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{Newest, Store};
+use crate::KeyRange;
 use crate::batch::{Batch, Keyspace, SESSION};
 use crate::codec::Cursor;
 use crate::error::Result;
@@ -83,7 +84,7 @@ impl Newest {
         batch: &mut Batch,
     ) -> Result<Vec<(u64, Lsn)>> {
         let mut renewed = Vec::new();
-        for entry in self.scan(Keyspace::SYSTEM, &key(first), &[SESSION + 1], false).take(max) {
+        for entry in self.scan(Keyspace::SYSTEM, KeyRange::between(&key(first), &[SESSION + 1]), false).take(max) {
             let entry = entry?;
             let Some(session) = entry.key.last_chunk().map(|n| u64::from_be_bytes(*n)) else { continue };
             let found = Found { lsn: entry.lsn, envelope: entry.envelope };

@@ -10,6 +10,7 @@ use std::sync::{MutexGuard, PoisonError};
 
 use super::pending::WaitPolicy;
 use super::{Store, WriteGroup, WriteId, session as sessions};
+use crate::KeyRange;
 use crate::batch::{Batch, Condition, Expect, Keyspace};
 use crate::error::{Error, Result};
 use crate::exec;
@@ -104,11 +105,10 @@ impl Newest {
         !self.view().may_have_put_after(lsn, keyspace, key)
     }
 
-    /// Iterates over the keys in `start..end`, in ascending order or, with `reverse`, in descending order. An empty
-    /// `end` means the end of the keyspace.
+    /// Iterates over the keys in a range, in ascending order or, with `reverse`, in descending order.
     #[must_use]
-    pub fn scan(&self, keyspace: Keyspace, start: &[u8], end: &[u8], reverse: bool) -> Scan {
-        self.view().scan(keyspace, start, end, reverse)
+    pub fn scan(&self, keyspace: Keyspace, range: KeyRange<&[u8]>, reverse: bool) -> Scan {
+        self.view().scan(keyspace, range, reverse)
     }
 
     /// Returns the sequence number of a session's last write, and where it is in the log (without its chain hash).
@@ -350,7 +350,7 @@ mod tests {
                 let mut result = Ok(());
                 checked(&mut || result = newest.get(Keyspace::USER, &[7]).map(drop));
                 result?;
-                let mut scan = newest.scan(Keyspace::USER, b"", b"", reverse);
+                let mut scan = newest.scan(Keyspace::USER, KeyRange::all(), reverse);
                 loop {
                     let mut more = Ok(false);
                     checked(&mut || more = scan.next_entry().map(|e| e.is_some()));
@@ -379,7 +379,7 @@ mod tests {
             budget.run(|| store.transact(WriteId::default(), Epoch(0), ignoring_errors).is_ok())
         };
         let get = |view: &View| drop(view.multi_get(Keyspace::USER, &[[7], [99]]));
-        let scan = |view: &View| _ = view.scan(Keyspace::USER, b"", b"", false).count();
+        let scan = |view: &View| _ = view.scan(Keyspace::USER, KeyRange::all(), false).count();
         let last = store.log().last().lsn;
         assert!(matches!(attempt(ReadBudget::in_memory(100), &get), Err(Overrun::Disk(_))));
         assert_eq!(attempt(ReadBudget::with_disk(100), &scan), Err(Overrun::Steps));

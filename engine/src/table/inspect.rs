@@ -230,7 +230,9 @@ impl TableView {
     #[must_use]
     pub fn entries(&self, range: Option<(Keyspace, Range<&[u8]>)>) -> Entries {
         let bounds = match range {
-            Some((space, r)) => KeyBounds::new(internal_key(space, r.start), internal_end(space, r.end)),
+            Some((space, r)) => {
+                KeyBounds::new(internal_key(space, r.start), internal_end(space, crate::KeyBound::decode(r.end)))
+            }
             None => KeyBounds::all(),
         };
         let history = self.0.properties().origin == Origin::History;

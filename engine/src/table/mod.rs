@@ -15,6 +15,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::KeyBound;
 use crate::batch::Keyspace;
 use crate::codec::Malformed;
 use crate::lsn::Lsn;
@@ -262,9 +263,9 @@ pub(crate) fn internal_key(keyspace: Keyspace, key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns the exclusive upper bound of a range. An empty `end` means the end of the keyspace.
-pub(crate) fn internal_end(keyspace: Keyspace, end: &[u8]) -> Vec<u8> {
-    if !end.is_empty() {
+/// Returns the exclusive upper bound of a range.
+pub(crate) fn internal_end(keyspace: Keyspace, end: KeyBound<&[u8]>) -> Vec<u8> {
+    if let KeyBound::Key(end) = end {
         return internal_key(keyspace, end);
     }
     keyspace.0.checked_add(1).map(|next| vec![next]).unwrap_or_default()
@@ -274,7 +275,9 @@ pub(crate) fn internal_end(keyspace: Keyspace, end: &[u8]) -> Vec<u8> {
 pub(crate) fn internal_prefix_end(keyspace: Keyspace, prefix: &[u8]) -> Vec<u8> {
     // The bound of `a ff ff` is `b`. If the prefix is empty or has only `ff` bytes, the bound is the end of the
     // keyspace.
-    let Some(at) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return internal_end(keyspace, b"") };
+    let Some(at) = prefix.iter().rposition(|byte| *byte < u8::MAX) else {
+        return internal_end(keyspace, KeyBound::End);
+    };
     let mut end = internal_key(keyspace, prefix.get(..=at).unwrap_or(prefix));
     if let Some(last) = end.last_mut() {
         *last = last.saturating_add(1);

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::KeyRange;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
@@ -42,12 +43,12 @@ pub struct Changes {
 }
 
 impl View {
-    /// Iterates over the changes of the keys in `start..end` up to this view: by key, and from new to old. An empty `end`
-    /// means the end of the keyspace. Changes above [`View::history_floor`] are complete, except that a delete of a key that
+    /// Iterates over the changes of the keys in a range up to this view: by key, and from new to old.
+    /// Changes above [`View::history_floor`] are complete, except that a delete of a key that
     /// did not exist or had expired may be missing. At or below it, only the newest change of a key may be left.
     #[must_use]
-    pub fn changes(&self, keyspace: Keyspace, start: &[u8], end: &[u8]) -> Changes {
-        let bounds = KeyBounds::new(internal_key(keyspace, start), internal_end(keyspace, end));
+    pub fn changes(&self, keyspace: Keyspace, range: KeyRange<&[u8]>) -> Changes {
+        let bounds = KeyBounds::new(internal_key(keyspace, range.start), internal_end(keyspace, range.end));
         let merge = self.version().merge_all(&bounds, self.lsn());
         let version = Arc::clone(self.version());
         // Keys start with a keyspace byte, so the initial, empty key equals none.

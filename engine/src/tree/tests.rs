@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::*;
+use crate::KeyRange;
 use crate::batch::{Batch, Keyspace, Op, ops};
 use crate::exec::Progress;
 use crate::fault::{Bug, plant};
@@ -102,8 +103,8 @@ impl Model {
                 Op::Put { keyspace: Keyspace::SYSTEM, .. } => _ = self.system.insert(r.header.lsn),
                 Op::Put { key, envelope, .. } => self.set(key, r.header.lsn, Some(envelope.to_vec())),
                 Op::Delete { key, .. } => self.set(key, r.header.lsn, None),
-                Op::DeleteRange { start, end, .. } => {
-                    let hit = |k: &&Vec<u8>| k.as_slice() >= start && (end.is_empty() || k.as_slice() < end);
+                Op::DeleteRange { range, .. } => {
+                    let hit = |k: &&Vec<u8>| range.contains(k);
                     let keys: Vec<Vec<u8>> = self.versions.keys().filter(hit).cloned().collect();
                     keys.iter().for_each(|k| self.set(k, r.header.lsn, None));
                 }
@@ -129,7 +130,7 @@ impl Model {
 }
 
 fn scan(view: &View, start: &[u8], end: &[u8], reverse: bool) -> Vec<(Vec<u8>, Lsn, Vec<u8>)> {
-    let entries = view.scan(Keyspace::USER, start, end, reverse);
+    let entries = view.scan(Keyspace::USER, KeyRange::decode(start, end), reverse);
     entries.map(|e| e.map(|e| (e.key, e.lsn, e.envelope))).collect::<Result<_>>().unwrap()
 }
 
@@ -636,7 +637,7 @@ fn a_damaged_block_fails_its_reads_only() {
     let refused = view.get(Keyspace::USER, b"000").unwrap_err();
     assert!(matches!(refused, Error::Corruption { path: p, offset: 0, .. } if p == path));
     assert_eq!(get(&view, "099").as_deref(), Some("some value"));
-    assert!(view.scan(Keyspace::USER, b"", b"", false).next().unwrap().is_err());
+    assert!(view.scan(Keyspace::USER, KeyRange::all(), false).next().unwrap().is_err());
     assert!(matches!(tree.compact_all(), Err(Error::Corruption { .. })));
     put(&mut head, &tree, "000", "written again");
     assert_eq!(get(&tree.view(), "000").as_deref(), Some("written again"));

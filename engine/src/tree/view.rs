@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use crate::KeyRange;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
@@ -166,11 +167,10 @@ impl View {
         Ok(newest.max(self.version.covering(&key, self.lsn)) > lsn)
     }
 
-    /// Iterates over the keys in `start..end`, in ascending order or, with `reverse`, in descending order. An empty
-    /// `end` means the end of the keyspace.
+    /// Iterates over the keys in a range, in ascending order or, with `reverse`, in descending order.
     #[must_use]
-    pub fn scan(&self, keyspace: Keyspace, start: &[u8], end: &[u8], reverse: bool) -> Scan {
-        self.scan_between(internal_key(keyspace, start), internal_end(keyspace, end), reverse)
+    pub fn scan(&self, keyspace: Keyspace, range: KeyRange<&[u8]>, reverse: bool) -> Scan {
+        self.scan_between(internal_key(keyspace, range.start), internal_end(keyspace, range.end), reverse)
     }
 
     /// Iterates over the keys that start with `prefix`, in ascending order or, with `reverse`, in descending order.

@@ -14,7 +14,7 @@ use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::table::{Overrun, ReadBudget};
 use mainstay_engine::tree::{Tree, UsageQuery, View};
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Env, Lsn, Options, Position};
+use mainstay_engine::{CommitTs, Env, KeyRange, Lsn, Options, Position};
 
 use crate::world::DIR;
 
@@ -408,7 +408,7 @@ fn reads_of_the_past_load_the_commit_times_once() {
 fn the_last_changes_of_a_key_cost_the_same_after_many_more() {
     let costs = [2_000, 20_000].map(|writes| {
         let Bench { tree, .. } = with_hot_key(writes);
-        let mut changes = tree.view().changes(Keyspace::USER, b"", b"");
+        let mut changes = tree.view().changes(Keyspace::USER, KeyRange::all());
         let lsns: Vec<_> = changes.by_ref().take(3).map(|change| change.unwrap().lsn.0).collect();
         assert_eq!(lsns, [1, 2 * writes + 2, 2 * writes + 1]);
         changes.skip_key();
@@ -447,7 +447,7 @@ fn a_budget_counts_the_entries_that_a_scan_cannot_see() {
     bench.tree.compact_all().unwrap();
     bench.put("other", 8);
     assert_eq!(
-        ReadBudget::with_disk(1_000).run(|| bench.tree.view().scan(Keyspace::USER, b"", b"", false).count()),
+        ReadBudget::with_disk(1_000).run(|| bench.tree.view().scan(Keyspace::USER, KeyRange::all(), false).count()),
         Ok(1)
     );
 }

@@ -11,7 +11,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::clock::SimClock;
 use mainstay_engine::db::{Entry, Snapshot};
 use mainstay_engine::fs::sim::{FaultKind, OpClass, SimFs};
-use mainstay_engine::{CommitTs, Db, Durability, Env, Error, Lsn, Options, Result};
+use mainstay_engine::{CommitTs, Db, Durability, Env, Error, KeyRange, Lsn, Options, Result};
 use proptest::collection::vec;
 use proptest::prelude::*;
 
@@ -411,7 +411,7 @@ fn expired_keys_are_removed_without_another_write() {
     let lsn = db.put_with_ttl("a", "1", Duration::from_secs(60)).unwrap();
     disk.clock.advance(Duration::from_secs(61));
     assert_eq!(db.store().applied().wait(lsn.next(), PATIENCE), Ok(true));
-    let stored = db.store().view().with_expired().scan(Keyspace::USER, b"", b"", false);
+    let stored = db.store().view().with_expired().scan(Keyspace::USER, KeyRange::all(), false);
     assert_eq!(stored.map(|entry| entry.unwrap().key).collect::<Vec<_>>(), [b"forever"]);
 }
 

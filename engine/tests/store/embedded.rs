@@ -11,7 +11,7 @@ use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, KeyRange, Options, TimelineId};
 
 use crate::world::DIR;
 
@@ -70,7 +70,7 @@ impl World {
 
     fn read(&self) -> State {
         let view = self.store().view();
-        let all = view.scan(Keyspace::USER, b"", b"", false).map(|f| f.unwrap());
+        let all = view.scan(Keyspace::USER, KeyRange::all(), false).map(|f| f.unwrap());
         all.map(|f| (f.key, Value::decode(&f.envelope).unwrap().data.to_vec())).collect()
     }
 
@@ -159,7 +159,7 @@ fn writers_with_different_durability_share_one_order() {
             });
         }
     });
-    assert_eq!(store.view().scan(Keyspace::USER, b"", b"", false).count(), 1200);
+    assert_eq!(store.view().scan(Keyspace::USER, KeyRange::all(), false).count(), 1200);
     drop(workers);
     store.close().unwrap();
 }

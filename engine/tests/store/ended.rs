@@ -10,7 +10,7 @@ use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::fs::{Fs, OpenMode};
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::tree::Scan;
-use mainstay_engine::{ClusterId, CommitTs, Env, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, KeyRange, Options, TimelineId};
 
 use crate::world::DIR;
 
@@ -35,7 +35,7 @@ fn with_a_scan(fs: &Arc<SimFs>) -> (Store, Scan, Vec<PathBuf>) {
     let store = Store::create(env, Path::new(DIR), &options, IDENTITY).unwrap();
     fill(&store, "the first value");
     let tables = store.tree().pinned_tables().tables.iter().map(|t| store.tree().table_path(t.id)).collect();
-    let scan = store.view().scan(Keyspace::USER, b"", b"", false);
+    let scan = store.view().scan(Keyspace::USER, KeyRange::all(), false);
     fill(&store, "the second value");
     (store, scan, tables)
 }

@@ -16,7 +16,7 @@ use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::space::Room;
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, KeyRange, Lsn, Options, TimelineId};
 
 use crate::world::DIR;
 
@@ -124,7 +124,7 @@ impl World {
 
     pub(crate) fn check(&self, what: &str) {
         let view = self.store().view();
-        let all = view.scan(Keyspace::USER, b"", b"", false).map(|e| e.unwrap());
+        let all = view.scan(Keyspace::USER, KeyRange::all(), false).map(|e| e.unwrap());
         let all: BTreeMap<_, _> = all.map(|e| (e.key, Value::decode(&e.envelope).unwrap().data.to_vec())).collect();
         assert!(all == self.model, "{what}: the store does not hold what it acknowledged");
         assert_eq!(self.fatal.messages(), Vec::<String>::new(), "{what}");
@@ -319,7 +319,7 @@ fn a_durable_write_is_visible_even_if_a_flush_lacks_disk_space() {
     world.fs.set_capacity(8 << 20);
     world.maintain();
     assert!(!store.tree().needs_flush());
-    assert_eq!(store.view().scan(Keyspace::USER, b"", b"", false).count(), 1199);
+    assert_eq!(store.view().scan(Keyspace::USER, KeyRange::all(), false).count(), 1199);
 }
 
 /// Writers and background threads run into a full disk together. None of them stops for good, the disk itself never
@@ -363,7 +363,7 @@ fn background_threads_survive_a_full_disk() {
         })
     };
     let taken = all(&fill);
-    assert_eq!(store.view().scan(Keyspace::USER, b"", b"", false).count() as u64, taken.iter().sum::<u64>());
+    assert_eq!(store.view().scan(Keyspace::USER, KeyRange::all(), false).count() as u64, taken.iter().sum::<u64>());
     world.fs.set_capacity(8 << 20);
     let more = all(&|thread| {
         let first = taken[thread as usize];
@@ -375,7 +375,7 @@ fn background_threads_survive_a_full_disk() {
         n
     });
     let count = taken.iter().chain(&more).sum::<u64>();
-    assert_eq!(store.view().scan(Keyspace::USER, b"", b"", false).count() as u64, count);
+    assert_eq!(store.view().scan(Keyspace::USER, KeyRange::all(), false).count() as u64, count);
     drop(workers);
     store.close().unwrap();
     assert_eq!((world.fs.times_full(), world.fatal.messages()), (0, Vec::new()));
@@ -491,6 +491,6 @@ fn a_merge_too_large_for_the_disk_does_not_block_smaller_ones() {
     world.fs.set_capacity(world.fs.allocated() + (73 << 10));
     world.maintain();
     assert!(level0(&world) + 30 < before, "{} of {before} tables are still in level 0", level0(&world));
-    assert_eq!(world.store().view().scan(Keyspace::USER, b"", b"", false).count(), 200);
+    assert_eq!(world.store().view().scan(Keyspace::USER, KeyRange::all(), false).count(), 200);
     assert_eq!(world.fs.times_full(), 0);
 }

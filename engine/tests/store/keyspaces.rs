@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Durability;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
+use mainstay_engine::{KeyRange, Lsn};
 
 use crate::world::{Action, World};
 
@@ -22,7 +22,7 @@ type Found = BTreeMap<(Keyspace, Vec<u8>), u8>;
 fn found(view: &View) -> Found {
     let mut out = Found::new();
     for space in SPACES {
-        for entry in view.scan(space, b"", b"", false).map(Result::unwrap) {
+        for entry in view.scan(space, KeyRange::all(), false).map(Result::unwrap) {
             out.insert((space, entry.key), Value::decode(&entry.envelope).unwrap().data[0]);
         }
         for key in KEYS {
@@ -93,7 +93,7 @@ fn a_range_delete_affects_only_its_keyspace() {
         [(b"", b""), (b"b", b""), (&[0xff, 0xff], b""), (b"", &[0xff, 0xff, 0xff, 0xff]), (b"a", b"b")];
     for (start, end) in ranges {
         at_each_age(
-            |space, batch| _ = batch.delete_range_in(space, start, end).unwrap(),
+            |space, batch| _ = batch.delete_range_in(space, KeyRange::decode(start, end)).unwrap(),
             |key| key < start || (!end.is_empty() && key >= end),
         );
     }

@@ -14,7 +14,7 @@ use mainstay_engine::record::Record;
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::tree::{ReadOnly, View};
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Error, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Error, KeyRange, Lsn, Options, TimelineId};
 
 use crate::world::DIR;
 
@@ -122,7 +122,7 @@ fn the_length_of_the_log_is_bounded() {
 }
 
 fn all(view: &View) -> State {
-    let entries = view.scan(Keyspace::USER, b"", b"", false).map(Result::unwrap);
+    let entries = view.scan(Keyspace::USER, KeyRange::all(), false).map(Result::unwrap);
     entries.map(|e| (e.key, Value::decode(&e.envelope).unwrap().data.to_vec())).collect()
 }
 

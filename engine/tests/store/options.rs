@@ -11,7 +11,7 @@ use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store, Workers};
 use mainstay_engine::tree::View;
-use mainstay_engine::{ClusterId, CommitTs, Env, Error, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Error, KeyRange, Lsn, Options, TimelineId};
 
 use crate::world::DIR;
 
@@ -81,10 +81,12 @@ impl World {
         let start = key(rng);
         let end = key(rng);
         let some: Vec<_> = (0..4).map(|_| view.get(Keyspace::USER, &key(rng)).unwrap()).collect();
-        let part: Vec<_> = view.scan(Keyspace::USER, &start, &end, false).map(|e| e.unwrap()).collect();
-        let back: Vec<_> = view.scan(Keyspace::USER, &start, &end, true).map(|e| e.unwrap()).collect();
+        let part: Vec<_> =
+            view.scan(Keyspace::USER, KeyRange::decode(&start, &end), false).map(|e| e.unwrap()).collect();
+        let back: Vec<_> =
+            view.scan(Keyspace::USER, KeyRange::decode(&start, &end), true).map(|e| e.unwrap()).collect();
         assert!(part.iter().eq(back.iter().rev()), "the two directions differ");
-        let all = view.scan(Keyspace::USER, b"", b"", false).map(|e| e.unwrap());
+        let all = view.scan(Keyspace::USER, KeyRange::all(), false).map(|e| e.unwrap());
         let all = all.fold(0, |hash, e| fnv(&e.envelope, fnv(&e.key, hash ^ e.lsn.0)));
         self.see(format!("at {} {}: {some:?} {part:?} {all:x}", view.lsn(), view.ts()));
     }

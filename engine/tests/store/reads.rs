@@ -7,7 +7,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Durability;
 use mainstay_engine::tree::{Scan, View};
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Error, Lsn, Result};
+use mainstay_engine::{CommitTs, Error, KeyRange, Lsn, Result};
 
 use crate::world::{Action, KeyspaceStates, SPACES, State, World, key};
 
@@ -91,8 +91,8 @@ pub(crate) fn read_spaces(view: &View) -> Result<KeyspaceStates> {
 }
 
 fn read_space(view: &View, space: Keyspace) -> Result<State> {
-    let forward = take(&mut view.scan(space, b"", b"", false), usize::MAX)?;
-    let mut backward = take(&mut view.scan(space, b"", b"", true), usize::MAX)?;
+    let forward = take(&mut view.scan(space, KeyRange::all(), false), usize::MAX)?;
+    let mut backward = take(&mut view.scan(space, KeyRange::all(), true), usize::MAX)?;
     backward.reverse();
     assert_eq!(forward, backward, "the two directions of a scan differ");
     for (key, lsn, data) in &forward {
@@ -155,7 +155,7 @@ impl World {
         let (view, state) = self.now(space);
         let inside = |k: &Vec<u8>| k.as_slice() >= start && (end.is_empty() || k.as_slice() < end);
         let expected = triples(state.iter().filter(|(k, _)| inside(k)), reverse);
-        let found = take(&mut view.scan(space, start, end, reverse), usize::MAX)?;
+        let found = take(&mut view.scan(space, KeyRange::decode(start, end), reverse), usize::MAX)?;
         assert_eq!(found, expected, "{space:?} from {start:?} to {end:?}, reverse: {reverse}");
         Ok(())
     }
@@ -234,7 +234,7 @@ impl World {
         }
         let (view, state) = self.now(space);
         let mut rest = triples(state.iter(), reverse);
-        let mut scan = view.scan(space, b"", b"", reverse);
+        let mut scan = view.scan(space, KeyRange::all(), reverse);
         let taken = taken % (rest.len() + 1);
         assert_eq!(take(&mut scan, taken)?, rest.drain(..taken).collect::<Vec<_>>(), "the beginning of a scan");
         self.held.scans.push((scan, rest.into_iter()));

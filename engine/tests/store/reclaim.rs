@@ -14,7 +14,7 @@ use mainstay_engine::space::Room;
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Error, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Error, KeyRange, Lsn, Options, TimelineId};
 
 use crate::world::DIR;
 
@@ -64,7 +64,7 @@ fn key(n: u64) -> Vec<u8> {
 }
 
 fn content(view: &View) -> Data {
-    let all = view.scan(Keyspace::USER, b"", b"", false).map(|e| e.unwrap());
+    let all = view.scan(Keyspace::USER, KeyRange::all(), false).map(|e| e.unwrap());
     all.map(|e| (e.key, Value::decode(&e.envelope).unwrap().data.to_vec())).collect()
 }
 

@@ -13,7 +13,7 @@ use mainstay_engine::restore::Builder;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::tree::Entry;
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, KeyRange, Lsn, Options, Position, TimelineId};
 
 use crate::world::DIR;
 
@@ -28,7 +28,7 @@ fn disk(seed: u64) -> (Arc<SimFs>, Env) {
 }
 
 fn content(store: &Store) -> Vec<Entry> {
-    store.view().scan(Keyspace::USER, b"", b"", false).collect::<Result<_>>().unwrap()
+    store.view().scan(Keyspace::USER, KeyRange::all(), false).collect::<Result<_>>().unwrap()
 }
 
 /// Writes many memtables of random records. Returns them, and the data that results.

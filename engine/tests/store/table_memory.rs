@@ -13,7 +13,7 @@ use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, KeyRange, Lsn, Options, TimelineId};
 
 use crate::world::DIR;
 
@@ -112,7 +112,7 @@ impl World {
     }
 
     fn check_scan(&mut self, view: &View, lsn: Lsn, reverse: bool) {
-        let all = view.scan(Keyspace::USER, b"", b"", reverse).map(|e| e.unwrap());
+        let all = view.scan(Keyspace::USER, KeyRange::all(), reverse).map(|e| e.unwrap());
         let mut found: Vec<_> = all.map(|e| (e.key, value_of(&e.envelope))).collect();
         let there = self.model.0.keys().filter_map(|k| Some((key(*k).to_vec(), self.model.at(*k, lsn)?)));
         let mut expected: Vec<_> = there.collect();

@@ -10,7 +10,7 @@ use mainstay_engine::error::ErrorClass;
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::store::{Identity, Newest, Store, WriteId};
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, Lsn, Options, Result, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, KeyRange, Lsn, Options, Result, TimelineId};
 
 use crate::world::{DIR, KeyspaceStates, World, key};
 
@@ -41,7 +41,7 @@ impl Transaction {
         }
         if let Some((_, _, reverse, most)) = self.scan {
             let (start, end) = self.bounds();
-            for entry in newest.scan(self.space, &start, &end, reverse).take(most) {
+            for entry in newest.scan(self.space, KeyRange::decode(&start, &end), reverse).take(most) {
                 let entry = entry?;
                 out.push((entry.key, entry.lsn, data(&entry.envelope)?));
             }

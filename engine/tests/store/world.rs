@@ -13,7 +13,7 @@ use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::tree::ReadOnly;
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Error, Lsn, Options, Result, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Error, KeyRange, Lsn, Options, Result, TimelineId};
 
 use crate::reads::{OpenReads, Read, read_spaces};
 use crate::tails::{ReadLimit, TailReader};
@@ -314,7 +314,7 @@ impl World {
                 // One put before and one after the delete, because the order within a batch matters.
                 batch.put_with(*space, &a, &Value::plain(b"gone"))?;
                 if end.is_empty() || a < b {
-                    batch.delete_range_in(*space, &a, end)?;
+                    batch.delete_range_in(*space, KeyRange::decode(&a, end))?;
                 }
                 batch.put_with(*space, &b, &Value::plain(b"stays"))?;
                 self.append(&batch)?;
@@ -416,8 +416,8 @@ impl World {
                 match op {
                     Op::Put { key, envelope, .. } => drop(state.insert(key.to_vec(), (lsn, envelope.to_vec()))),
                     Op::Delete { key, .. } => drop(state.remove(key)),
-                    Op::DeleteRange { start, end, .. } => {
-                        state.retain(|k, _| k.as_slice() < start || (!end.is_empty() && k.as_slice() >= end));
+                    Op::DeleteRange { range, .. } => {
+                        state.retain(|k, _| !range.contains(k));
                     }
                 }
             }

@@ -227,8 +227,8 @@ fn op(op: Op<'_>) -> OpLine<'_> {
             OpLine { value_bytes: Some(bytes), expiry_us: expiry.map(|t| t.0), ..line("put", keyspace, key) }
         }
         Op::Delete { keyspace, key } => line("delete", keyspace, key),
-        Op::DeleteRange { keyspace, start, end } => {
-            OpLine { end: Some(JsonBytes(end)), ..line("delete range", keyspace, start) }
+        Op::DeleteRange { keyspace, range } => {
+            OpLine { end: Some(JsonBytes(range.end.into_encoded())), ..line("delete range", keyspace, range.start) }
         }
     }
 }

@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::value::Value as Plain;
-use mainstay_engine::{ClusterId, Env, Options, TimelineId};
+use mainstay_engine::{ClusterId, Env, KeyRange, Options, TimelineId};
 use serde_json::Value;
 
 fn inspect(args: &[&str]) -> Output {
@@ -241,7 +241,7 @@ fn entries_of_one_keyspace_are_listed_alone() {
         batch.put_with(Keyspace(space), key.as_bytes(), &Plain::plain(b"of each")).unwrap();
     }
     batch.delete_in(Keyspace::SYSTEM, b"gone").unwrap();
-    batch.delete_range_in(Keyspace::SYSTEM, b"a", b"b").unwrap();
+    batch.delete_range_in(Keyspace::SYSTEM, KeyRange::between(b"a", b"b")).unwrap();
     let lsn = test_store.store.write(&batch, &[], Durability::Synced).unwrap().position.lsn.0;
     says(
         &["log", test_store.data(), "--from", "42"],

@@ -16,7 +16,7 @@ use mainstay_client::{Client, ErrorClass};
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, Env, Error, Options, TimelineId};
+use mainstay_engine::{ClusterId, Env, Error, KeyRange, Options, TimelineId};
 use mainstay_proto::v1::GetRequest;
 use mainstay_proto::v1::kv_client::KvClient;
 
@@ -149,7 +149,7 @@ fn the_writer_that_is_watched() {
     let dir = PathBuf::from(std::env::var("MAINSTAY_TEST_DIR").unwrap());
     if what == "read" {
         let store = Store::open_embedded(Env::real(), &dir, &options()).unwrap();
-        for found in store.view().scan(Keyspace::USER, b"", b"", false) {
+        for found in store.view().scan(Keyspace::USER, KeyRange::all(), false) {
             let found = found.unwrap();
             let n = u64::from_be_bytes(found.key.try_into().unwrap());
             assert_eq!(Value::decode(&found.envelope).unwrap().data, value(n));

@@ -7,10 +7,10 @@ use std::ops::Range;
 use mainstay_engine::batch::{Keyspace, Op};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Lsn, Result};
+use mainstay_engine::{CommitTs, KeyBound, KeyRange, Lsn, Result};
 
 use crate::author::Author;
-use crate::key_map::{KeyBound, KeyMap};
+use crate::key_map::{KeyMap, of_span, to_span};
 use crate::restore::series::{DeleteSeries, DeleteSummary, MANY};
 
 /// Maximum memory for deletes, in bytes. Once half of it is used, the keys of older writes are not followed.
@@ -95,10 +95,10 @@ impl RemovalSearch {
     }
 
     /// Returns the part of an operation's range that has the prefix, or at least begins with it.
-    fn range_of<'a>(&'a self, op: &Op<'a>) -> Option<(&'a [u8], &'a [u8])> {
-        let Op::DeleteRange { keyspace: Keyspace::USER, start, end } = *op else { return None };
-        let start = start.max(&self.prefix);
-        (start.starts_with(&self.prefix) && (end.is_empty() || start < end)).then_some((start, end))
+    fn range_of<'a>(&'a self, op: &Op<'a>) -> Option<KeyRange<&'a [u8]>> {
+        let Op::DeleteRange { keyspace: Keyspace::USER, range } = *op else { return None };
+        let part = KeyRange { start: range.start.max(&self.prefix), ..range };
+        (part.start.starts_with(&self.prefix) && !part.is_empty()).then_some(part)
     }
 
     /// Processes the next older write.
@@ -120,14 +120,14 @@ impl RemovalSearch {
         let is_other = deletes.is_none() && author != Author::Expiry;
         let index = deletes.and_then(|deletes| self.add(deletes, author));
         for op in ops.iter().rev() {
-            match (*op, self.range_of(op).map(|(start, end)| KeyBound::between(start, end))) {
+            match (*op, self.range_of(op).map(|range| to_span(range.to_vec()))) {
                 (Op::Put { keyspace: Keyspace::USER, key, envelope }, _) if key.starts_with(&self.prefix) => {
                     self.see_put(index, key, envelope)?;
                 }
                 (Op::Delete { keyspace: Keyspace::USER, key }, _) if key.starts_with(&self.prefix) => {
                     // A range delete of the same write goes first.
                     if self.remover_of(key).is_none_or(|remover| Some(remover.index) != index) {
-                        self.set(KeyBound::only(key), index.map(|index| Remover { index, is_range: false }));
+                        self.set(to_span(KeyRange::only(key)), index.map(|index| Remover { index, is_range: false }));
                     }
                 }
                 (_, Some(range)) => self.set(range, index.map(|index| Remover { index, is_range: true })),
@@ -169,7 +169,7 @@ impl RemovalSearch {
             && self.count(remover, envelope)?
         {
             // An older value of the key must not count again.
-            self.set(KeyBound::only(key), None);
+            self.set(to_span(KeyRange::only(key)), None);
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ impl RemovalSearch {
 
     fn set(&mut self, range: Range<KeyBound>, remover: Option<Remover>) {
         let before = self.removers.len();
-        let bytes = DELETE_BYTES + 2 * range.start.bytes().len();
+        let bytes = DELETE_BYTES + 2 * of_span(&range).start.len();
         match remover {
             Some(remover) => self.removers.insert(range, remover),
             None => self.removers.remove(range),
@@ -240,7 +240,7 @@ impl RemovalSearch {
                 true => !has_range && !removal.is_range(),
                 false => !chosen && !removal.counts(),
             };
-            let mut scan = view.scan(Keyspace::USER, range.start.bytes(), range.end.bytes(), false);
+            let mut scan = view.scan(Keyspace::USER, of_span(&range), false);
             while self.all.get(remover.index).is_some_and(wants_more)
                 && let Some(entry) = scan.next_entry()?.filter(|entry| entry.key.starts_with(&self.prefix))
             {

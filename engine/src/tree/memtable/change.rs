@@ -90,8 +90,9 @@ fn settle(raw: &[u8], lsn: Lsn) -> InsertPlan<'_> {
             Op::Delete { keyspace, key } => {
                 entries.insert(internal_key(keyspace, key), None);
             }
-            Op::DeleteRange { keyspace, start, end } => {
-                let range = RangeDelete { start: internal_key(keyspace, start), end: internal_end(keyspace, end), lsn };
+            Op::DeleteRange { keyspace, range } => {
+                let start = internal_key(keyspace, range.start);
+                let range = RangeDelete { start, end: internal_end(keyspace, range.end), lsn };
                 // A range delete hides only lower LSNs, so remove earlier operations of the same record here.
                 let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end.as_slice()) };
                 let hidden = entries.range::<[u8], _>((Bound::Included(range.start.as_slice()), end));

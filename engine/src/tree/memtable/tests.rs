@@ -42,9 +42,9 @@ impl Model {
                 Op::Delete { keyspace, key } => {
                     of_record.insert(internal_key(keyspace, key), StoredOp::Delete);
                 }
-                Op::DeleteRange { keyspace, start, end } => {
-                    let start = internal_key(keyspace, start);
-                    let end = internal_end(keyspace, end);
+                Op::DeleteRange { keyspace, range } => {
+                    let start = internal_key(keyspace, range.start);
+                    let end = internal_end(keyspace, range.end);
                     let range = RangeDelete { start, end, lsn };
                     of_record.retain(|k, _| !range.contains(k));
                     self.ranges.push(range);

@@ -1,6 +1,7 @@
 //! Tests of the changes of keys.
 
 use super::*;
+use crate::KeyRange;
 
 /// Removes deletes of missing or expired keys and changes up to `floor` from the changes of one key, which come from old
 /// to new.
@@ -17,7 +18,7 @@ fn effective(changes: impl Iterator<Item = KeyChange>, floor: Lsn, model: &Model
 /// Compares all changes in the history window with the model.
 pub(super) fn check(view: &View, model: &Model, what: &str) {
     let mut found: BTreeMap<Vec<u8>, Vec<KeyChange>> = BTreeMap::new();
-    for change in view.changes(Keyspace::USER, b"", b"") {
+    for change in view.changes(Keyspace::USER, KeyRange::all()) {
         let change = change.unwrap();
         let of_key = found.entry(change.key.clone()).or_default();
         assert!(of_key.last().is_none_or(|newer| newer.lsn > change.lsn), "{what}: not from new to old");
@@ -57,7 +58,8 @@ fn a_delete_is_found_after_it_was_dropped() {
     batch.delete(b"k").unwrap();
     apply(&tree, &head.batch(1, &batch));
     settle(&tree);
-    let changes: Vec<_> = tree.view().changes(Keyspace::USER, b"", b"").map(std::result::Result::unwrap).collect();
+    let changes: Vec<_> =
+        tree.view().changes(Keyspace::USER, KeyRange::all()).map(std::result::Result::unwrap).collect();
     let seen: Vec<_> = changes.iter().map(|c| (c.lsn, c.envelope.is_some())).collect();
     assert_eq!(seen, [(Lsn(2), false), (Lsn(1), true)]);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::KeyRange;
 use crate::clock::SimClock;
 use crate::fs::sim::SimFs;
 
@@ -45,7 +46,7 @@ fn the_resources_of_a_view_are_reported_and_freed_with_it() {
     assert!(fs.allocated() > space + tables / 2, "the files still exist");
     assert_eq!(get(&view, "000001").as_deref(), Some("in the memtable of the view"));
     // A scan keeps as much as its view.
-    let mut scan = view.scan(Keyspace::USER, b"", b"", false);
+    let mut scan = view.scan(Keyspace::USER, KeyRange::all(), false);
     drop(view);
     assert_eq!(tree.stats().held, held);
     assert_eq!(scan.by_ref().count(), 300);

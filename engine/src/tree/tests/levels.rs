@@ -1,6 +1,7 @@
 //! Tests compaction in trees with many levels.
 
 use super::*;
+use crate::KeyRange;
 
 /// Options for many small tables in several levels.
 fn many_levels(history_window_us: u64) -> Options {
@@ -243,7 +244,7 @@ fn deleted_but_one(tree: &Tree, head: &mut RecordGenerator, n: u64) {
 
 /// Returns the first key, and the number of entries that were skipped before it.
 fn seek(view: &View, reverse: bool) -> (Option<String>, u64) {
-    let mut scan = view.scan(Keyspace::USER, b"", numbered(99_999).as_bytes(), reverse);
+    let mut scan = view.scan(Keyspace::USER, KeyRange::decode(b"", numbered(99_999).as_bytes()), reverse);
     let key = scan.next_entry().unwrap().map(|e| String::from_utf8(e.key.to_vec()).unwrap());
     (key, scan.passed_over())
 }
@@ -430,7 +431,7 @@ fn ten_thousand_range_deletes_cost_a_read_one_search_in_tables_and_one_in_the_me
         let before = blocks(&tree);
         let searches = SEARCHES.get();
         let iterators: Vec<_> =
-            (0..100).map(|n| view.scan(Keyspace::USER, numbered(n).as_bytes(), b"", false)).collect();
+            (0..100).map(|n| view.scan(Keyspace::USER, KeyRange::starting_at(numbered(n).as_bytes()), false)).collect();
         assert_eq!((blocks(&tree), SEARCHES.get()), (before, searches), "making an iterator looks at nothing");
         drop(iterators);
         for n in 0..1_000 {

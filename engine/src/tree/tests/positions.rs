@@ -1,6 +1,7 @@
 //! Tests reads at older times, point reads, and trees that are opened for reading only.
 
 use super::*;
+use crate::KeyRange;
 use crate::tree::ReadOnly;
 
 /// Creates a tree with some hundred records in memtables and several levels. Returns the position of each record.
@@ -21,7 +22,7 @@ fn grown(dir: &Path, seed: u64) -> (Tree, Vec<Position>) {
 }
 
 fn all(view: &View) -> Vec<Entry> {
-    view.scan(Keyspace::USER, b"", b"", false).collect::<Result<_>>().unwrap()
+    view.scan(Keyspace::USER, KeyRange::all(), false).collect::<Result<_>>().unwrap()
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Tests the statistics of reads with exact numbers.
 
 use super::*;
+use crate::KeyRange;
 use crate::table::filter::{Filter, key_hash};
 use crate::table::internal_key;
 
@@ -63,7 +64,7 @@ fn point_reads_count_tables_blocks_and_filters_exactly() {
     assert_eq!(tree.stats().read_amplification(), looked as f64 / gets as f64);
 
     // A scan is not a point read, but its blocks count as cache hits.
-    assert_eq!(tree.view().scan(Keyspace::USER, b"", b"", false).count(), 128);
+    assert_eq!(tree.view().scan(Keyspace::USER, KeyRange::all(), false).count(), 128);
     assert_eq!(counts(&tree), [gets, looked, looked, looked, blocks, 1016 - wrong, wrong]);
 
     // A key in the memtable needs no table.

@@ -7,7 +7,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Epoch};
+use mainstay_engine::{CommitTs, Epoch, KeyRange};
 use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkContact, LinkState, LinkedCluster};
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::blocking;
@@ -171,7 +171,7 @@ fn check_invitation(view: &View, now: CommitTs, secret: &str) -> Result<bool, Fa
 
 fn check_empty(view: &View, now: CommitTs, limit: usize) -> Result<(), Failure> {
     let mut keys = 0;
-    let mut all = view.scan(Keyspace::USER, b"", b"", false);
+    let mut all = view.scan(Keyspace::USER, KeyRange::all(), false);
     while keys < limit
         && let Some(entry) = all.next_entry()?
     {
@@ -409,7 +409,7 @@ impl LinkManager {
                         check_empty(newest.view(), newest.time(), 1).map_err(Abort::Refused)?;
                     }
                     let conflicts = SystemKey::Conflict as u8;
-                    batch.delete_range_in(Keyspace::SYSTEM, &[conflicts], &[conflicts + 1])?;
+                    batch.delete_range_in(Keyspace::SYSTEM, KeyRange::between(&[conflicts], &[conflicts + 1]))?;
                     known.links.iter().try_for_each(|link| link.delete(batch))?;
                     self.service.stamps().begin_join(newest);
                     LinkState { joining: true, ..fresh(store, earlier.as_ref(), plan.cluster.clone(), plan.group) }

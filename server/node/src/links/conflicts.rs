@@ -13,7 +13,7 @@ use mainstay_engine::limits::KEY_BYTES_MAX;
 use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::tree::{Entry, Scan, View};
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Error, Lsn};
+use mainstay_engine::{CommitTs, Error, KeyRange, Lsn};
 use mainstay_proto::v1::{Conflict, LinkEntry, LinkState, ListConflictsResponse, StoredConflict};
 use mainstay_tasks::blocking;
 use prost::Message;
@@ -218,7 +218,7 @@ const fn malformed() -> Malformed {
 }
 
 fn scan(view: &View, from: &[u8]) -> Scan {
-    view.scan(Keyspace::SYSTEM, from.max(&[KIND]), &[KIND + 1], false)
+    view.scan(Keyspace::SYSTEM, KeyRange::between(from.max(&[KIND]), &[KIND + 1]), false)
 }
 
 /// Returns the entries from a key on, and the key at which the next page starts.

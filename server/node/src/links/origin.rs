@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
+use mainstay_engine::{CommitTs, Epoch, Error, KeyRange, Lsn};
 use mainstay_proto::v1::{LinkState, LinkedCluster};
 use mainstay_replication::driver::RoleName;
 use mainstay_tasks::blocking;
@@ -183,7 +183,7 @@ impl LinkManager {
             }
             // An invitation of the backup may have been used since.
             let invitations = SystemKey::Invitation as u8;
-            batch.delete_range_in(Keyspace::SYSTEM, &[invitations], &[invitations + 1])?;
+            batch.delete_range_in(Keyspace::SYSTEM, KeyRange::between(&[invitations], &[invitations + 1]))?;
             if !stored::is_of(&state, identity) {
                 known.links.iter().try_for_each(|link| link.delete(batch))?;
                 let cluster_id = identity.cluster.to_string();

@@ -209,7 +209,7 @@ fn remove_some(store: &Store, epoch: Epoch, links: &[(RangeEnd, RangeVectors)], 
     let mut step = Step::default();
     let mut unneeded = Vec::new();
     let view = store.view();
-    for (count, entry) in view.scan(TOMBSTONES, start, b"", false).enumerate() {
+    for (count, entry) in view.scan(TOMBSTONES, mainstay_engine::KeyRange::starting_at(start), false).enumerate() {
         let entry = entry?;
         if count == STEP_TOMBSTONES {
             step.next = Some(entry.key);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::expiry::{Expiry, INDEX, IndexSweep, SCANS_PER_PASS, index_key, indexed_key};
 use mainstay_engine::store::Store;
-use mainstay_engine::{Epoch, Lsn, Result};
+use mainstay_engine::{Epoch, KeyRange, Lsn, Result};
 use mainstay_tasks::{block_in_place, periodic};
 use tokio_util::sync::CancellationToken;
 
@@ -95,7 +95,11 @@ impl Service {
         let now = store.time().0;
         let then = now.saturating_add(u64::try_from(skipped.as_micros()).unwrap_or(u64::MAX));
         let mut count = 0;
-        for entry in view.scan(Keyspace::SYSTEM, &index_key(INDEX, now, b""), &index_key(INDEX, then, b""), false) {
+        for entry in view.scan(
+            Keyspace::SYSTEM,
+            KeyRange::decode(&index_key(INDEX, now, b""), &index_key(INDEX, then, b"")),
+            false,
+        ) {
             let entry = entry?;
             count += usize::from(!view.changed_after(entry.lsn, Keyspace::USER, &indexed_key(&entry)?)?);
             if count == max {
@@ -172,7 +176,7 @@ mod tests {
         node.write(puts).await.unwrap().unwrap();
         // This loads what the work needs, except for the blocks of the cold keys.
         service.get(&["a/leased/0"], ReadOptions::default()).await.unwrap();
-        for entry in store.view().scan(Keyspace::SYSTEM, b"", b"", false) {
+        for entry in store.view().scan(Keyspace::SYSTEM, KeyRange::all(), false) {
             store.get(Keyspace::SYSTEM, &entry.unwrap().key).unwrap();
         }
 

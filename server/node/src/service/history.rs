@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Error, Lsn};
+use mainstay_engine::{CommitTs, Error, KeyRange, Lsn};
 use mainstay_tasks::block_in_place;
 
 use super::drop_history::dropped_before;
@@ -96,7 +96,7 @@ fn read(view: &View, start: &[u8], end: &[u8], query: HistoryQuery, trace: &Requ
     let mut left_out = None;
     let mut key_bytes = 0;
     let dropped = dropped_before(view)?;
-    let mut all = view.changes(Keyspace::USER, start, end);
+    let mut all = view.changes(Keyspace::USER, KeyRange::decode(start, end));
     while let Some(change) = all.next().transpose()? {
         trace.examined(1);
         // The further changes of this key are older still.

@@ -7,8 +7,9 @@
 use std::collections::HashSet;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use mainstay_backup::key_map::{KeyBound, KeyMap};
+use mainstay_backup::key_map::{KeyMap, to_span};
 use mainstay_client::{Client, Condition, Entry, Error, Scan, Write, Written};
+use mainstay_engine::{KeyBound, KeyRange};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OnceCell};
 
@@ -224,9 +225,9 @@ async fn deleted_keys(client: &Client, after: u64, last: u64) -> Result<Option<K
         while bytes <= DELETES_BYTES_MAX
             && let Some(change) = changes.next().await?
         {
-            for range in change.operations.iter().filter_map(deleted_range).filter(|range| range.start < range.end) {
-                bytes += DELETE_BYTES + range.start.bytes().len() + range.end.bytes().len();
-                keys.insert(range, ());
+            for range in change.operations.iter().filter_map(deleted_range).filter(|range| !range.is_empty()) {
+                bytes += DELETE_BYTES + range.start.len() + range.end.encoded().len();
+                keys.insert(to_span(range), ());
             }
         }
         Ok::<_, Error>(bytes <= DELETES_BYTES_MAX)
@@ -238,10 +239,10 @@ async fn deleted_keys(client: &Client, after: u64, last: u64) -> Result<Option<K
     }
 }
 
-fn deleted_range(operation: &mainstay_client::Operation) -> Option<std::ops::Range<KeyBound>> {
+fn deleted_range(operation: &mainstay_client::Operation) -> Option<KeyRange> {
     match operation {
         mainstay_client::Operation::Put { .. } => None,
-        mainstay_client::Operation::Delete { key } => Some(KeyBound::only(key)),
-        mainstay_client::Operation::DeleteRange { start, end } => Some(KeyBound::between(start, end)),
+        mainstay_client::Operation::Delete { key } => Some(KeyRange::only(key)),
+        mainstay_client::Operation::DeleteRange { start, end } => Some(KeyRange::decode(start, end).to_vec()),
     }
 }

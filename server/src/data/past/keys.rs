@@ -70,7 +70,7 @@ impl<'a> PastKeys<'a> {
             Err(refusal) => {
                 let archive = self.past.archive_after(refusal).await?;
                 let keys = Box::pin(self.restored_at(archive, Lsn(options.at_lsn))).await?;
-                Ok(Entries::Archive(Box::new(keys.scan(start, end))))
+                Ok(Entries::Archive(Box::new(keys.scan(mainstay_engine::KeyRange::decode(start, end)))))
             }
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::HashSet;
 
-use mainstay_backup::key_map::{KeyBound, KeyMap};
+use mainstay_backup::key_map::{KeyMap, to_span};
 use mainstay_client::{Change, Client, History, Operation};
 
 use super::decide::Difference;
@@ -46,7 +46,9 @@ impl<'a> LaterWrites<'a> {
         Self {
             past,
             reverted: mistake.pairs.iter().map(|pair| pair.new).collect(),
-            wanted: ranges.map(|(start, end)| (KeyBound::between(start, end), ())).collect(),
+            wanted: ranges
+                .map(|(start, end)| (to_span(mainstay_engine::KeyRange::decode(start, end).to_vec()), ()))
+                .collect(),
             prefix: prefix.to_vec(),
             next_part_key: mistake.next_part_key.clone(),
             last_part: None,
@@ -94,7 +96,9 @@ impl<'a> LaterWrites<'a> {
             self.last_part = Some(change.lsn);
         }
         for (start, end) in change.operations.into_iter().skip(usize::from(is_part)).map(range_of) {
-            if !is_before(&start, &end) || !self.wanted.overlaps(&KeyBound::between(&start, &end)) {
+            if !is_before(&start, &end)
+                || !self.wanted.overlaps(&to_span(mainstay_engine::KeyRange::decode(&start, &end).to_vec()))
+            {
                 continue;
             }
             let first = batch.partition_point(|difference| difference.key < start);

@@ -3,9 +3,9 @@
 //! Memory depends on the answer, not on the range: a sorted request keeps at most twice its limit.
 
 use bytes::Bytes;
-use mainstay_engine::Lsn;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::View;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcd::{KeyValue, RangeRequest, RangeResponse};
 
@@ -142,7 +142,7 @@ impl<'a> RangeCollector<'a> {
             KeySpan::Between(start, end) => {
                 self.is_ordered = request.sort_target() == SortTarget::Key;
                 let reverse = self.is_ordered && request.sort_order() == SortOrder::Descend;
-                let mut scan = view.scan(Keyspace::USER, start, end, reverse);
+                let mut scan = view.scan(Keyspace::USER, KeyRange::decode(start, end), reverse);
                 while let Some(found) = scan.next_entry().map_err(|e| service.read_failed(e))?
                     && self.push(found.key, found.lsn, found.envelope)?
                 {}

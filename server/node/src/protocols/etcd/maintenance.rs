@@ -1,8 +1,8 @@
 //! The service `Maintenance`. Each answer describes the node that gives it.
 
-use mainstay_engine::Lsn;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::View;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::alarm_request::AlarmAction;
 use mainstay_proto::etcd::maintenance_server::Maintenance;
 use mainstay_proto::etcd::{
@@ -112,7 +112,7 @@ fn alarms(node: &v1::StatusResponse, storage: Option<&StorageFacts>) -> Vec<Alar
 /// Hashes the keys of a view. Older versions are left out, because each node removes them at another time.
 fn hash(service: &Service, view: &View) -> Result<u32, Error> {
     let mut hash = 0;
-    let mut scan = view.scan(Keyspace::USER, b"", b"", false);
+    let mut scan = view.scan(Keyspace::USER, KeyRange::all(), false);
     while let Some(found) = scan.next_entry().map_err(|e| service.read_failed(e))? {
         for part in [found.key, &found.lsn.0.to_le_bytes(), found.envelope] {
             hash = xxh3_64_with_seed(part, hash);

@@ -13,7 +13,7 @@ use mainstay_engine::expiry::{add_index_entry, index_key, indexed_key};
 use mainstay_engine::limits::KEY_BYTES_MAX;
 use mainstay_engine::tree::{Entry, View};
 use mainstay_engine::value::Value;
-use mainstay_engine::{Error, Lsn};
+use mainstay_engine::{Error, KeyRange, Lsn};
 
 use super::LeaseOwner;
 use crate::service::metadata::EtcdMetadata;
@@ -64,7 +64,7 @@ pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, Grant)>, Error> 
 
 /// Iterates over all leases: the ID, the LSN of the entry, and the lease unless it has ended.
 pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<Grant>), Error>> {
-    view.scan(Keyspace::SYSTEM, &[LIVE], &[ENDED + 1], false).map(|entry| {
+    view.scan(Keyspace::SYSTEM, KeyRange::between(&[LIVE], &[ENDED + 1]), false).map(|entry| {
         let entry = entry?;
         let mut key = Cursor::new(&entry.key);
         let grant = (key.u8()? == LIVE).then(|| decode(&entry.envelope)).transpose()?;
@@ -176,7 +176,7 @@ pub(super) fn next_keys_to_end(view: &View, id: u64) -> Result<Vec<Vec<u8>>, Err
     let start = continuation(view, id)?.unwrap_or_else(|| index.clone());
     let mut keys = Vec::new();
     let mut bytes = 0;
-    for entry in view.scan(Keyspace::SYSTEM, &start, &prefix_end(&index), false).take(RECORD_KEYS) {
+    for entry in view.scan(Keyspace::SYSTEM, KeyRange::decode(&start, &prefix_end(&index)), false).take(RECORD_KEYS) {
         let key = indexed_key(&entry?)?;
         bytes += key.len();
         keys.push(key);
@@ -206,7 +206,8 @@ pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result
     } else {
         return Ok(true);
     }
-    for (count, entry) in view.scan(Keyspace::SYSTEM, &start, &prefix_end(&index), false).enumerate() {
+    for (count, entry) in view.scan(Keyspace::SYSTEM, KeyRange::decode(&start, &prefix_end(&index)), false).enumerate()
+    {
         let entry = entry?;
         if count >= RECORD_KEYS || batch.encoded_len() >= RECORD_BYTES {
             batch.put_with(Keyspace::SYSTEM, &note, &Value::plain(&entry.key))?;

@@ -13,7 +13,7 @@ use mainstay_engine::expiry::{Expiry, IndexSweep};
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Identity, Store, WriteId};
-use mainstay_engine::{CommitTs, Env, Options};
+use mainstay_engine::{CommitTs, Env, KeyRange, Options};
 
 use super::*;
 use crate::service::system_keys::SystemKey;
@@ -228,7 +228,7 @@ fn no_key_outlives_its_time_or_its_lease_beside_sweeps_and_failovers() {
         model.clock.advance(Duration::from_micros(5 * TICK_US));
         model.expire();
         model.commit(Lsn::MAX);
-        let left = model.node.view().with_expired().scan(Keyspace::USER, b"", b"", false);
+        let left = model.node.view().with_expired().scan(Keyspace::USER, KeyRange::all(), false);
         assert_eq!(BTreeMap::from_iter(left.map(|entry| (entry.unwrap().key[0], Lifetime::Forever))), model.keys());
     }
 }

@@ -91,6 +91,7 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
+    use mainstay_engine::KeyRange;
     use mainstay_engine::batch::Keyspace;
 
     use super::*;
@@ -123,7 +124,10 @@ mod tests {
         let (view, _) = node.service.view(ReadOptions::default()).await.unwrap();
         for (start, stays) in [(HOT, true), ("gone/", false)] {
             let read = node.service.run_read(&view, move |_, view| {
-                let keys = view.scan(Keyspace::USER, start.as_bytes(), b"", false).flatten().map(|entry| entry.key);
+                let keys = view
+                    .scan(Keyspace::USER, KeyRange::starting_at(start.as_bytes()), false)
+                    .flatten()
+                    .map(|entry| entry.key);
                 (Vec::from_iter(keys), std::thread::current().id())
             });
             let (keys, thread) = read.await.unwrap();

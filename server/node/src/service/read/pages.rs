@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use mainstay_engine::KeyRange;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::{Scan, View};
 use tokio::runtime::Handle;
@@ -45,7 +46,7 @@ impl<'a> PageReader<'a> {
     fn new(service: &'a Service, view: &View, range: &ScanRange) -> Self {
         Self {
             service,
-            scan: view.scan(Keyspace::USER, &range.start, &range.end, range.reverse),
+            scan: view.scan(Keyspace::USER, KeyRange::decode(&range.start, &range.end), range.reverse),
             keys_only: range.keys_only,
             left: if range.limit == 0 { u64::MAX } else { range.limit },
             arena: EntryArena::default(),

@@ -64,15 +64,14 @@ pub(super) fn stamped(batch: &Batch, clock: StampClock, now: CommitTs, view: Opt
                     put_tombstone(&mut stamped, key, stamp)?;
                 }
             }
-            Op::DeleteRange { keyspace, start, end } => {
-                stamped.delete_range_in(keyspace, start, end)?;
+            Op::DeleteRange { keyspace, range } => {
+                stamped.delete_range_in(keyspace, range)?;
                 if keyspace != Keyspace::USER {
                     continue;
                 }
                 let Some(view) = view else { return Ok(None) };
-                let stored = view.with_expired().scan(keyspace, start, end, false).map(|entry| entry.map(|e| e.key));
-                let just_put =
-                    put.range(start..).take_while(|key| end.is_empty() || **key < end).map(|k| Ok(k.to_vec()));
+                let stored = view.with_expired().scan(keyspace, range, false).map(|entry| entry.map(|e| e.key));
+                let just_put = put.range::<[u8], _>(range.bounds()).map(|k| Ok(k.to_vec()));
                 for key in stored.chain(just_put).take(tombstones_left) {
                     in_ranges = in_ranges + 1;
                     tombstones_left = tombstones_left - 1;

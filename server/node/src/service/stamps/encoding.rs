@@ -13,7 +13,7 @@ use mainstay_engine::codec::{Cursor, put_slice};
 use mainstay_engine::expiry::indexed_key;
 use mainstay_engine::tree::{Entry, View};
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Lsn, Result};
+use mainstay_engine::{CommitTs, KeyRange, Lsn, Result};
 
 use super::item::{self, CounterPart, LinkTime, OriginId, Payload, Stamp};
 use crate::service::metadata::{EtcdMetadata, PortableMetadata, next_field};
@@ -193,8 +193,8 @@ impl ItemReader {
         start: &[u8],
         end: &[u8],
     ) -> impl Iterator<Item = Result<(Bytes, LocalItem)>> {
-        let mut values = view.with_expired().scan(Keyspace::USER, start, end, false).peekable();
-        let mut tombstones = view.scan(TOMBSTONES, start, end, false).peekable();
+        let mut values = view.with_expired().scan(Keyspace::USER, KeyRange::decode(start, end), false).peekable();
+        let mut tombstones = view.scan(TOMBSTONES, KeyRange::decode(start, end), false).peekable();
         std::iter::from_fn(move || {
             let is_tombstone = match (values.peek(), tombstones.peek()) {
                 (Some(Ok(value)), Some(Ok(tombstone))) => tombstone.key < value.key,

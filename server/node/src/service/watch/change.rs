@@ -55,7 +55,7 @@ impl KeyRange {
     pub(super) fn is_changed_by(&self, op: &Op<'_>) -> bool {
         match *op {
             Op::Put { key, .. } | Op::Delete { key, .. } => self.contains(key),
-            Op::DeleteRange { start, end, .. } => self.overlaps(start, end),
+            Op::DeleteRange { range, .. } => self.overlaps(range.start, range.end.encoded()),
         }
     }
 }
@@ -139,9 +139,10 @@ impl RecordChange {
                     ChangeOperation::Put(body.slice_ref(key), StoredValue::decode(&body.slice_ref(envelope))?)
                 }
                 Op::Delete { key, .. } => ChangeOperation::Delete(body.slice_ref(key)),
-                Op::DeleteRange { start, end, .. } => {
-                    ChangeOperation::DeleteRange(KeyRange { start: body.slice_ref(start), end: body.slice_ref(end) })
-                }
+                Op::DeleteRange { range, .. } => ChangeOperation::DeleteRange(KeyRange {
+                    start: body.slice_ref(range.start),
+                    end: body.slice_ref(range.end.encoded()),
+                }),
             })
         };
         let header = record.header;

@@ -89,7 +89,11 @@ impl Effects<'_> {
                 Some(ChangeOperation::Put(key, value)) if filter.puts => (key, Some(value)),
                 Some(ChangeOperation::Delete(key)) if filter.deletes => (key, None),
                 Some(ChangeOperation::DeleteRange(range)) if filter.deletes => {
-                    self.deleted = Some(Box::new(self.before()?.scan(Keyspace::USER, &range.start, &range.end, false)));
+                    self.deleted = Some(Box::new(self.before()?.scan(
+                        Keyspace::USER,
+                        mainstay_engine::KeyRange::decode(&range.start, &range.end),
+                        false,
+                    )));
                     continue;
                 }
                 Some(_) => continue,

@@ -9,7 +9,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use bytes::Bytes;
 use mainstay_engine::batch::Op;
 
-use super::change::{KeyRange, is_before};
+use super::change::KeyRange;
 use crate::service::prefix_end;
 
 /// Identifies a watch within a node.
@@ -37,7 +37,9 @@ impl WatchIndex {
 
     /// Calls `visit` with every watch whose stem is a prefix of a key that the operation can change.
     pub(super) fn candidates(&self, op: &Op<'_>, mut visit: impl FnMut(WatchKey)) {
-        let (Op::Put { key, .. } | Op::Delete { key, .. } | Op::DeleteRange { start: key, .. }) = *op;
+        let (Op::Put { key, .. }
+        | Op::Delete { key, .. }
+        | Op::DeleteRange { range: mainstay_engine::KeyRange { start: key, .. }, .. }) = *op;
         let mut bound = Included(key);
         while let Some((stem, watches)) = self.0.range::<[u8], _>((Unbounded, bound)).next_back() {
             if key.starts_with(stem) {
@@ -48,10 +50,10 @@ impl WatchIndex {
                 bound = Included(common_prefix(key, stem));
             }
         }
-        if let Op::DeleteRange { start, end, .. } = *op {
-            let after = self.0.range::<[u8], _>((Excluded(start), Unbounded));
+        if let Op::DeleteRange { range, .. } = *op {
+            let after = self.0.range::<[u8], _>((Excluded(range.start), Unbounded));
             after
-                .take_while(|(stem, _)| is_before(stem, end))
+                .take_while(|(stem, _)| range.end.is_after(stem))
                 .flat_map(|(_, watches)| watches)
                 .copied()
                 .for_each(visit);

@@ -29,7 +29,7 @@ pub(super) fn rebuild(
     }
     let mut changes = BTreeMap::new();
     let mut total = 0;
-    let mut all = view.changes(Keyspace::USER, &range.start, &range.end);
+    let mut all = view.changes(Keyspace::USER, mainstay_engine::KeyRange::decode(&range.start, &range.end));
     while let Some(found) = all.next().transpose()? {
         if found.lsn <= first {
             all.skip_key();

@@ -12,7 +12,7 @@ use mainstay_engine::record::Kind;
 use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::table::within_steps;
 use mainstay_engine::tree::{ScanEntry, View};
-use mainstay_engine::{Epoch, Lsn, Result};
+use mainstay_engine::{Epoch, KeyRange, Lsn, Result};
 
 use super::Write;
 use super::ranges::ScannedRange;
@@ -71,7 +71,7 @@ impl EmptyRanges {
             self.parts(&range.start, &range.end).map(|(start, end)| (start.to_vec(), end.to_vec())).collect();
         let mut keys = 0;
         for (mut from, end) in parts {
-            let mut scan = view.scan(Keyspace::USER, &from, &end, false);
+            let mut scan = view.scan(Keyspace::USER, KeyRange::decode(&from, &end), false);
             loop {
                 let before = *steps;
                 let entry = within_steps(steps, || scan.next_entry())?.ok()?;

@@ -8,7 +8,7 @@
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::table::within_steps;
-use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_engine::{Epoch, Error, KeyRange, Lsn};
 
 use super::gaps::{EmptyRanges, steps_for};
 use crate::service::read::first_lsn_of_timeline;
@@ -82,7 +82,7 @@ impl RangeChecker {
         let compared = within_steps(&mut self.steps_left, || -> Result<bool, Error> {
             let mut found = 0;
             for (start, end) in self.gaps.parts(&range.start, &range.end) {
-                let mut scan = newest.scan(Keyspace::USER, start, end, false);
+                let mut scan = newest.scan(Keyspace::USER, KeyRange::decode(start, end), false);
                 while let Some(entry) = scan.next_entry()? {
                     if entry.lsn > range.lsn || found == range.keys {
                         return Ok(false);

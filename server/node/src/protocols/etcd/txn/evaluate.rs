@@ -6,10 +6,10 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Batch, Keyspace, Op};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use mainstay_proto::etcd::request_op::Request;
 use mainstay_proto::etcd::response_op::Response;
@@ -146,7 +146,7 @@ impl<'a> Evaluation<'a> {
                 view.get_with(Keyspace::USER, key, |lsn, envelope| visit(key, lsn, envelope))?.transpose()?;
             }
             KeySpan::Between(start, end) => {
-                let mut scan = view.scan(Keyspace::USER, start, end, false);
+                let mut scan = view.scan(Keyspace::USER, KeyRange::decode(start, end), false);
                 while let Some(found) = scan.next_entry()?
                     && visit(found.key, found.lsn, found.envelope)?
                 {
