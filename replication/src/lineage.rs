@@ -84,16 +84,24 @@ pub fn compare(log: &dyn LogFacts, last: Position, epoch_start: Lsn, commit: Lsn
 #[must_use]
 pub fn shared_end(ours: &[(Epoch, Lsn)], last: Lsn, theirs: &[(Epoch, Lsn)]) -> Option<Lsn> {
     let theirs: Vec<_> = ranges(theirs, Lsn::MAX).collect();
-    let shared = ranges(ours, last).filter_map(|(epoch, start, end)| {
-        let (_, their_start, their_end) = theirs.iter().find(|(e, _, _)| *e == epoch)?;
-        let end = end.min(*their_end);
-        (end >= start.max(*their_start)).then_some(end)
+    let shared = ranges(ours, last).filter_map(|own| {
+        let other = theirs.iter().find(|other| other.epoch == own.epoch)?;
+        let first = own.first.max(other.first);
+        let last = own.last.min(other.last);
+        (first <= last).then_some(last)
     });
     shared.last()
 }
 
-/// Returns the epochs of a log with the first and the last LSN of each.
-fn ranges(epochs: &[(Epoch, Lsn)], last: Lsn) -> impl Iterator<Item = (Epoch, Lsn, Lsn)> {
+/// The records that one epoch has in a log.
+struct EpochRange {
+    epoch: Epoch,
+    first: Lsn,
+    last: Lsn,
+}
+
+/// Returns the ranges of the epochs of a log that ends at `last`.
+fn ranges(epochs: &[(Epoch, Lsn)], last: Lsn) -> impl Iterator<Item = EpochRange> {
     epochs.iter().enumerate().map(move |(i, (epoch, start))| {
         let end = epochs.get(i + 1).map_or(last, |(_, next)| {
             // The LSNs skip a range at the start of a timeline, and the older epoch has no records in it. For an epoch
@@ -102,7 +110,7 @@ fn ranges(epochs: &[(Epoch, Lsn)], last: Lsn) -> impl Iterator<Item = (Epoch, Ls
             let jumps = next.0.saturating_sub(start.0) / TIMELINE_LSN_JUMP;
             Lsn(next.0.saturating_sub(1 + jumps * TIMELINE_LSN_JUMP))
         });
-        (*epoch, *start, end)
+        EpochRange { epoch: *epoch, first: *start, last: end }
     })
 }
 

@@ -311,6 +311,14 @@ impl CommitRule {
         self.members.iter_mut().filter(|m| m.disk == disk).for_each(|m| m.in_sync = in_sync);
     }
 
+    /// Gives a member another part. Of the parts, only a voter with data belongs to the in-sync set.
+    pub(crate) fn set_part(&mut self, disk: DiskId, part: Part) {
+        for member in self.members.iter_mut().filter(|m| m.disk == disk) {
+            member.part = part;
+            member.in_sync = part == Part::Voter;
+        }
+    }
+
     fn select(&self, which: impl Fn(&Member) -> bool) -> MemberSet {
         let bit = |(i, m)| if which(m) { 1u16 << i } else { 0 };
         MemberSet((0..16).zip(&self.members).map(bit).fold(0, |set, bit| set | bit))

@@ -111,8 +111,8 @@ pub struct SurvivalFacts {
     pub broken_connections: Vec<[NodeId; 2]>,
     /// How long the primary waits before it drops the last in-sync member outside its zone (R39).
     pub degrade_after: Duration,
-    /// The member that R39 keeps in the in-sync set now, and for how much longer.
-    pub(crate) awaited: Option<(NodeId, Duration)>,
+    /// The member for which writes wait now, because it is the last in-sync copy in another zone (R39).
+    pub(crate) awaited: Option<AwaitedMember>,
 }
 
 impl SurvivalFacts {
@@ -293,17 +293,26 @@ impl SurvivalFacts {
         (0..others.len()).all(|i| self.survives_any(failures - 1, &others[i + 1..], &[lost, &[others[i]]].concat()))
     }
 
-    /// Returns why the primary cannot commit now. The short pause of a failover, or of R12, is no outage.
+    /// Returns why the primary cannot commit now. A short pause is no outage: that of a failover, or that before a
+    /// silent member leaves the in-sync set (R12).
     #[must_use]
     pub fn commit_blocker(&self) -> Option<CommitBlocker> {
         let rule = self.rule();
         let is_copy = |disk| self.caught_up.contains(&disk) && rule.member(disk).is_some_and(|m| m.part == Part::Voter);
         let copies = rule.set(is_copy);
         if rule.has_enough_copies(copies) || self.is_new {
-            return self.awaited.map(|(node, left)| CommitBlocker::WaitsFor(node, left));
+            return self.awaited.map(|awaited| CommitBlocker::WaitsFor(awaited.node, awaited.left));
         }
         Some(CommitBlocker::TooFewCopies(copies.len()))
     }
+}
+
+/// A member that stays in the in-sync set although it holds up writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AwaitedMember {
+    pub(crate) node: NodeId,
+    /// How much longer it stays.
+    pub(crate) left: Duration,
 }
 
 fn among(members: &[&Member]) -> impl Fn(DiskId) -> bool {

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Core, Effect, Message, PeerId, REPLACE_AFTER, Role, omits};
+use super::primary::Departure;
+use super::{Core, Effect, Message, PeerId, REPLACE_AFTER, Recipient, Role, omits};
 use crate::configuration::{Configuration, ConfigurationId, add_predecessor};
 use crate::policy::MaxLag;
 use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part};
@@ -56,7 +57,8 @@ impl Core {
         self.effects.push(Effect::Refused(ChangeRefusal(why.into())));
     }
 
-    /// Proposes a change, unless it would drop the last in-sync member in another zone too early (R39).
+    /// Proposes a change, unless it would drop the last in-sync member in another zone too early. A disaster may have cut the
+    /// network, and destroy this zone next, together with all writes that have no copy elsewhere (R39).
     pub(super) fn propose(&mut self, change: impl FnOnce(&mut CommitRule)) -> Result<(), ChangeRefusal> {
         let Some(old) = self.configuration() else { return self.propose_in(1, change) };
         let new = old.rule.with(change);
@@ -67,7 +69,8 @@ impl Core {
         self.propose_in(old.format, |rule| *rule = new)
     }
 
-    /// Proposes an operator's change, unless the nodes that answer now could not go on under the new rule (R35).
+    /// Proposes an operator's change, unless the nodes that answer now could not go on under the new rule. Such a change
+    /// could not be confirmed, and writes would stop until the missing nodes return (R35).
     pub(super) fn propose_if_workable(&mut self, change: impl FnOnce(&mut CommitRule)) -> Result<(), ChangeRefusal> {
         let (Role::Primary(state), Some(old)) = (&self.role, self.rule()) else { return self.propose(change) };
         let new = old.with(change);
@@ -86,7 +89,11 @@ impl Core {
         self.propose_in(self.configuration().map_or(1, |c| c.format), |rule| *rule = new)
     }
 
-    /// Proposes the present rule with a change, unless that changes nothing (R10, R11).
+    /// Proposes the present rule with a change, unless that changes nothing.
+    ///
+    /// The old rule becomes a predecessor, which records must satisfy until the change is confirmed, because the next election may
+    /// find either configuration (R10). A pending proposal is replaced, and passes on its predecessors: it may need a node that is
+    /// gone, and must not block the change that removes this node (R11).
     pub(super) fn propose_in(
         &mut self,
         format: u32,
@@ -145,9 +152,10 @@ impl Core {
     ) -> Result<(), ChangeRefusal> {
         let caught_up = self.caught_up();
         self.propose_if_workable(|rule| {
-            let present = (rule.mode, rule.min_in_sync, rule.policy.max_lag, rule.policy.accepts_loss);
-            if present == (mode, min_in_sync, max_lag, accepts_loss) {
-                // Another in-sync set would make this a change, which R35 may refuse.
+            let has_mode = rule.mode == mode && rule.min_in_sync == min_in_sync;
+            let has_bound = rule.policy.max_lag == max_lag && rule.policy.accepts_loss == accepts_loss;
+            if has_mode && has_bound {
+                // Another in-sync set would make this a change, which is refused while too many nodes are silent (R35).
                 return;
             }
             rule.mode = mode;
@@ -200,12 +208,10 @@ impl Core {
 
     /// Asks the members of a cluster to add this node. Only their primary can do that. `restored` is a node that is
     /// meant to replace that cluster, which a promotion would undo.
-    pub(super) fn ask_to_join(&mut self, members: Vec<(String, DiskId)>, has_primary: bool, restored: Option<NodeId>) {
+    pub(super) fn ask_to_join(&mut self, members: Vec<Recipient>, has_primary: bool, restored: Option<NodeId>) {
         let timeouts = self.timeouts();
         let part = if self.options.part == Part::Voter { Part::Joining } else { self.options.part };
-        for (addr, disk) in members {
-            self.send(addr, Some(disk), Message::Join { part });
-        }
+        self.send_to_all(members, &Message::Join { part });
         if let Some(node) = restored.filter(|_| !has_primary) {
             self.refuse(format!(
                 "this node is empty, and waits for node {node}, whose restored data cannot form a cluster while another node \
@@ -228,6 +234,7 @@ impl Core {
             return;
         }
         let joined = if let Some(old) = known {
+            // The old disk must have been silent for a while, or a node with a wrong ID would displace a running one.
             let heard = state.peers.get(&old).and_then(|p| p.last_heard_at).unwrap_or(state.since());
             if old == self.me.disk || self.facts.now.saturating_sub(heard) < REPLACE_AFTER {
                 let why = format!(
@@ -265,7 +272,8 @@ impl Core {
     }
 
     /// Replaces the disk of a member. The new disk votes at once, because perhaps no write can be committed before it
-    /// has caught up. If writes wait for the old disk under R39, they wait for the new one for the rest of that time.
+    /// has caught up. If writes wait for the old disk as the last copy in another zone, they wait for the new one for the rest of
+    /// that time. Otherwise, a wiped disk would end that wait early (R39).
     fn replace_disk(&mut self, old: DiskId, mut new: Member) -> Result<(), ChangeRefusal> {
         let replace = |rule: &mut CommitRule, new: &Member| {
             rule.members.iter_mut().filter(|m| m.disk == old).for_each(|m| m.clone_from(new))
@@ -290,7 +298,8 @@ impl Core {
         Ok(())
     }
 
-    /// Gives a vote to new members that have caught up (R14), and updates the in-sync set (R12, R13).
+    /// Gives a vote to new members, and updates the in-sync set. A new member must catch up first, because a voter that is far
+    /// behind would delay commits (R14).
     pub(super) fn adjust_members(&mut self) {
         self.update_kept_up_since();
         let Some((state, configuration)) = self.leading() else { return };
@@ -299,9 +308,8 @@ impl Core {
         let keeps_up = |d| state.peers.get(&d).is_some_and(|p| p.kept_up_since.is_some_and(|at| at < self.facts.now));
         let ready = |m: &&Member| m.part == Part::Joining && keeps_up(m.disk);
         if let Some(disk) = rule.members.iter().find(ready).map(|m| m.disk).filter(|_| may_change) {
-            let votes = |m: &mut Member| (m.part, m.in_sync) = (Part::Voter, true);
             // If it is refused now, the next tick tries again.
-            let _ = self.propose(|rule| rule.members.iter_mut().filter(|m| m.disk == disk).for_each(votes));
+            let _ = self.propose(|rule| rule.set_part(disk, Part::Voter));
             return;
         }
         if rule.commit_mode() == Mode::Sync {
@@ -341,45 +349,57 @@ impl Core {
     fn adjust_in_sync_set(&mut self) {
         let now = self.facts.now;
         // If a proposal is refused now, the next tick tries again.
-        if let Some((gone, substitute)) = self.next_departure() {
+        if let Some(exchange) = self.next_departure() {
             let Role::Primary(state) = &mut self.role else { return };
-            state.departures.retain(|(_, at)| now.saturating_sub(*at) < DEPARTURES_COUNT_FOR);
-            state.departures.push((gone, now));
-            let _ = self.propose(|rule| exchange(rule, gone, substitute));
+            state.departures.retain(|departure| now.saturating_sub(departure.at) < DEPARTURES_COUNT_FOR);
+            state.departures.push(Departure { disk: exchange.leaves, at: now });
+            let _ = self.propose(|rule| exchange.apply(rule));
         } else if let Some(disk) = self.next_return() {
             let _ = self.propose(|rule| rule.set_in_sync(disk, true));
         }
     }
 
-    /// Whether a member of the in-sync set is silent or stuck (R12).
+    /// Whether a member of the in-sync set is silent or stuck. Mode `sync` commits nothing until that member has left the set (R12).
     pub(super) fn holds_up_writes(&self, member: &Member) -> bool {
-        let (Role::Primary(state), now) = (&self.role, self.facts.now) else { return false };
+        let Role::Primary(state) = &self.role else { return false };
+        let now = self.facts.now;
         let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
         let is_silent = now.saturating_sub(peer.last_heard_at.unwrap_or(state.since())) >= self.timeouts().timeout;
         let is_stuck = peer.is_stuck(state.durable, state.since(), now);
         member.disk != self.me.disk && member.is_in_sync() && (is_silent || is_stuck)
     }
 
-    /// Returns a member that leaves the in-sync set now. If the minimum or R39 needs it there, also returns the voter that takes
-    /// its place. That one skips the wait of R13, because no write can be committed meanwhile.
-    fn next_departure(&self) -> Option<(DiskId, Option<DiskId>)> {
+    /// Returns a member that leaves the in-sync set now, and its substitute if it needs one.
+    fn next_departure(&self) -> Option<InSyncExchange> {
         let rule = self.rule()?;
+        // A substitute skips the wait of a member that returns (R13), because no write can be committed meanwhile.
+        let is_ready = |m: &&Member| m.part == Part::Voter && !m.in_sync && self.has_caught_up(m);
         let may_shrink = rule.in_sync().len() > usize::from(rule.min_in_sync).max(1);
-        rule.members.iter().filter(|m| self.holds_up_writes(m)).find_map(|gone| {
-            let is_ready = |m: &&Member| m.part == Part::Voter && !m.in_sync && self.has_caught_up(m);
+        for gone in rule.members.iter().filter(|m| self.holds_up_writes(m)) {
+            // The set needs a substitute if it would get too small, or lose its last copy in another zone too early (R39).
+            let is_allowed = |exchange: &InSyncExchange| self.may_degrade(|rule| exchange.apply(rule));
+            let alone = InSyncExchange { leaves: gone.disk, substitute: None };
+            if may_shrink && is_allowed(&alone) {
+                return Some(alone);
+            }
             let mut ready: Vec<_> = rule.members.iter().filter(is_ready).collect();
             ready.sort_by_key(|m| !self.is_in_other_zone(m));
-            let mut choices = may_shrink.then_some(None).into_iter().chain(ready.iter().map(|m| Some(m.disk)));
-            Some((gone.disk, choices.find(|choice| self.may_degrade(|rule| exchange(rule, gone.disk, *choice)))?))
-        })
+            let with = |m: &Member| InSyncExchange { substitute: Some(m.disk), ..alone };
+            if let Some(exchange) = ready.into_iter().map(with).find(is_allowed) {
+                return Some(exchange);
+            }
+        }
+        None
     }
 
-    /// Returns a voter that has kept up for long enough to return to the in-sync set (R13).
+    /// Returns a voter that has kept up for long enough to return to the in-sync set. Each departure pauses writes, so the wait
+    /// doubles with each recent one (R13).
     fn next_return(&self) -> Option<DiskId> {
         let (Role::Primary(state), Some(rule)) = (&self.role, self.rule()) else { return None };
         let is_back = |disk: &DiskId| {
-            let count = state.departures.iter().filter(|(d, _)| d == disk).count().saturating_sub(1).min(10);
-            let wait = (self.timeouts().timeout * (1 << count)).min(RETURN_MAX);
+            let departures = state.departures.iter().filter(|departure| departure.disk == *disk).count();
+            let doublings = departures.saturating_sub(1).min(10);
+            let wait = (self.timeouts().timeout * (1 << doublings)).min(RETURN_MAX);
             let since = state.peers.get(disk).and_then(|p| p.kept_up_since);
             since.is_some_and(|at| self.facts.now.saturating_sub(at) >= wait)
         };
@@ -387,9 +407,18 @@ impl Core {
     }
 }
 
-fn exchange(rule: &mut CommitRule, gone: DiskId, substitute: Option<DiskId>) {
-    rule.set_in_sync(gone, false);
-    if let Some(disk) = substitute {
-        rule.set_in_sync(disk, true);
+/// A member leaves the in-sync set, and another one may take its place in the same change.
+#[derive(Clone, Copy)]
+struct InSyncExchange {
+    leaves: DiskId,
+    substitute: Option<DiskId>,
+}
+
+impl InSyncExchange {
+    fn apply(self, rule: &mut CommitRule) {
+        rule.set_in_sync(self.leaves, false);
+        if let Some(disk) = self.substitute {
+            rule.set_in_sync(disk, true);
+        }
     }
 }

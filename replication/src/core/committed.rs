@@ -11,6 +11,15 @@ use mainstay_engine::{Epoch, Lsn};
 use super::{Core, LogEnd, NodeReport, PeerId, PrimaryProgress};
 use crate::rule::DiskId;
 
+/// How far the log of a primary was on its disk, by its heartbeats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct PrimaryDurable {
+    /// The primary.
+    primary: PeerId,
+    /// The last record that it has reported as synced.
+    durable: Lsn,
+}
+
 impl Core {
     /// The last record that this node knows to be committed. It may not have that record.
     #[must_use]
@@ -21,7 +30,12 @@ impl Core {
     /// The last primary that this node has heard since its start, and the last record that was on its disk then.
     #[must_use]
     pub fn last_primary(&self) -> Option<(DiskId, Lsn)> {
-        self.primary_durable.map(|(primary, durable)| (primary.disk, durable))
+        self.primary_durable.map(|known| (known.primary.disk, known.durable))
+    }
+
+    /// The last record that `primary` has reported as synced. Zero unless it is the last primary that this node has heard.
+    pub(super) fn durable_on_primary(&self, primary: PeerId) -> Lsn {
+        self.primary_durable.filter(|known| known.primary == primary).map_or(Lsn::ZERO, |known| known.durable)
     }
 
     /// Notes what a heartbeat says about the primary's log.
@@ -34,8 +48,9 @@ impl Core {
         if !self.accepts(epoch, from.disk) {
             return;
         }
-        let is_same = self.primary_durable.filter(|(primary, _)| *primary == from);
-        self.primary_durable = Some((from, is_same.map_or(durable, |(_, known)| known.max(durable))));
+        // Heartbeats can overtake each other.
+        let durable = durable.max(self.durable_on_primary(from));
+        self.primary_durable = Some(PrimaryDurable { primary: from, durable });
         // After an accepted loss, the primary's history counts, even if this node has seen a higher epoch.
         if commit.0 > 0 && (epoch != self.committed.epoch || commit > self.committed.lsn) {
             self.committed = LogEnd { epoch, lsn: commit };

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Core, Message, Role, STALL};
+use super::{Core, Message, Recipient, Role, STALL};
 use crate::rule::{DiskId, Member, NodeId};
 
 /// Time from an answer to the next probe.
@@ -24,10 +24,17 @@ pub(super) struct MemberProbes {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ConnectionHealth {
-    /// When each member last replied to a heartbeat, and whom it reached then.
-    replies: BTreeMap<DiskId, (Duration, Vec<DiskId>)>,
+    /// The last reply of each member to a heartbeat.
+    replies: BTreeMap<DiskId, ReachReport>,
     /// Since when each connection between two running voters has had no proof.
     unproven_since: BTreeMap<[NodeId; 2], Duration>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ReachReport {
+    received_at: Duration,
+    /// The members that had answered the sender's probes.
+    reaches: Vec<DiskId>,
 }
 
 impl Core {
@@ -38,8 +45,9 @@ impl Core {
         let Some(rule) = self.rule().filter(|_| now >= self.probes.next_at) else { return };
         let is_due = |disk| self.probes.answers.get(&disk).is_none_or(|at| now.saturating_sub(*at) >= PROBE_INTERVAL);
         let due = rule.members.iter().filter(|m| m.part.votes() && m.disk != self.me.disk && is_due(m.disk));
-        for (addr, disk) in due.map(|m| (m.addr.clone(), m.disk)).collect::<Vec<_>>() {
-            self.send(addr, Some(disk), Message::Probe);
+        let due: Vec<_> = due.map(Recipient::from).collect();
+        if !due.is_empty() {
+            self.send_to_all(due, &Message::Probe);
             self.probes.next_at = now + self.timeouts().read_lease;
         }
     }
@@ -61,7 +69,7 @@ impl Core {
         if let Role::Primary(state) = &mut self.role
             && state.peers.contains_key(&disk)
         {
-            state.connections.replies.insert(disk, (self.facts.now, reaches));
+            state.connections.replies.insert(disk, ReachReport { received_at: self.facts.now, reaches });
         }
     }
 
@@ -70,8 +78,8 @@ impl Core {
     pub(super) fn unproven_connections(&self) -> Vec<[&Member; 2]> {
         let Some((state, configuration)) = self.leading() else { return Vec::new() };
         let reply = |m: &Member| {
-            let (at, reaches) = state.connections.replies.get(&m.disk)?;
-            (self.facts.now.saturating_sub(*at) < self.timeouts().timeout).then_some(reaches)
+            let ReachReport { received_at, reaches } = state.connections.replies.get(&m.disk)?;
+            (self.facts.now.saturating_sub(*received_at) < self.timeouts().timeout).then_some(reaches)
         };
         let proves = |from: &Member, to: &Member| {
             reply(from).is_some_and(|reaches| to.disk == self.me.disk || reaches.contains(&to.disk))

@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use super::{Core, Role};
-use crate::rule::{CommitRule, Member, Mode, NodeId, are_apart};
+use crate::rule::{CommitRule, Member, Mode, are_apart};
+use crate::survival::AwaitedMember;
 
 impl Core {
     /// Whether a member is known to run in another zone than this node.
@@ -35,19 +36,21 @@ impl Core {
 
     /// For how long a member has been silent, or records have waited for its disk. A new primary starts from zero.
     pub(super) fn stalled_for(&self, member: &Member) -> Duration {
-        let (Role::Primary(state), now) = (&self.role, self.facts.now) else { return Duration::ZERO };
+        let Role::Primary(state) = &self.role else { return Duration::ZERO };
+        let now = self.facts.now;
         let peer = state.peers.get(&member.disk).copied().unwrap_or_default();
-        now.saturating_sub(peer.last_heard_at.unwrap_or(state.since())).max(peer.stuck_for(
-            state.durable,
-            state.since(),
-            now,
-        ))
+        let silent_for = now.saturating_sub(peer.last_heard_at.unwrap_or(state.since()));
+        let stuck_for = peer.stuck_for(state.durable, state.since(), now);
+        silent_for.max(stuck_for)
     }
 
-    /// The member that stays in the in-sync set only because it is in another zone (R39), and for how much longer.
-    pub(super) fn awaited_member(&self) -> Option<(NodeId, Duration)> {
+    /// The member that stays in the in-sync set only because it is in another zone (R39).
+    pub(super) fn awaited_member(&self) -> Option<AwaitedMember> {
         let rule = self.rule().filter(|rule| rule.commit_mode() == Mode::Sync)?;
         let delay = |m: &Member| self.degrade_delay(rule, &rule.with(|rule| rule.set_in_sync(m.disk, false)));
-        rule.members.iter().filter(|m| self.holds_up_writes(m)).find_map(|m| Some((m.node, delay(m)?)))
+        rule.members
+            .iter()
+            .filter(|m| self.holds_up_writes(m))
+            .find_map(|m| Some(AwaitedMember { node: m.node, left: delay(m)? }))
     }
 }

@@ -23,21 +23,28 @@ const SHORTER_BELOW: [Duration; 2] = [Duration::from_millis(25), Duration::from_
 pub(super) struct RoundTrips {
     /// The shortest round trip of the last complete measurement.
     measured: Option<Duration>,
-    /// When the current measurement began, and its shortest round trip.
-    current: Option<(Duration, Duration)>,
+    current: Option<Measurement>,
     samples: u32,
     /// When the last reply arrived that counted as a sample.
     counted_at: Duration,
 }
 
+/// A measurement that is not complete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Measurement {
+    began: Duration,
+    /// The shortest round trip so far. Longer ones show a busy node, and not the distance.
+    shortest: Duration,
+}
+
 impl RoundTrips {
     fn note(&mut self, sent: Duration, now: Duration, omits_shortest: bool) {
         let took = now.saturating_sub(sent);
-        let (began, shortest) = self.current.get_or_insert((now, took));
+        let Measurement { began, shortest } = self.current.get_or_insert(Measurement { began: now, shortest: took });
         *shortest = if omits_shortest { took } else { took.min(*shortest) };
         // A node that was paused answers many old heartbeats at once. They are one sample.
         if sent >= self.counted_at {
-            self.samples = self.samples + 1;
+            self.samples += 1;
             self.counted_at = now;
         }
         if self.samples >= SAMPLES && now.saturating_sub(*began) >= WINDOW {

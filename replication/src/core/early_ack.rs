@@ -179,7 +179,7 @@ impl Core {
         let rule =
             newest.active().find(|r| self.misses_primary(r, votes) && newest.id != ConfigurationId::default())?;
         let from = PeerId { node: rule.member(rule.primary)?.node, disk: rule.primary };
-        let durable = self.primary_durable.filter(|(primary, _)| *primary == from).map_or(Lsn::ZERO, |(_, lsn)| lsn);
+        let durable = self.durable_on_primary(from);
         Some(UnplannedFailover { from, max_lag: rule.max_lag()?, durable })
     }
 

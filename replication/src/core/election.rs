@@ -10,8 +10,8 @@ use std::time::Duration;
 use mainstay_engine::Epoch;
 
 use super::{
-    ChangeRefusal, Claim, Core, Effect, LogEnd, Message, NodeReport, PeerId, PrimaryState, Promise, Role, STALL,
-    Timeouts, omits,
+    ChangeRefusal, Claim, Core, Effect, LogEnd, Message, NodeReport, PeerId, PrimaryState, Promise, Recipient, Role,
+    STALL, Timeouts, omits,
 };
 use crate::configuration::{Configuration, ConfigurationId, add_predecessor};
 use crate::rule::{CommitRule, DiskId, Member, Mode, NodeId, Part};
@@ -61,9 +61,16 @@ pub(super) struct PreVoteState {
     probe_at: Duration,
     /// Since when this node has had no primary.
     since: Option<Duration>,
-    replies: BTreeMap<PeerId, (Duration, NodeReport)>,
+    replies: BTreeMap<PeerId, ProbeReply>,
     /// The newest format that each node reads, by its last answer to a probe.
     max_formats: BTreeMap<PeerId, u32>,
+}
+
+/// What a node has said about itself, in the answer to a probe or with a vote.
+#[derive(Clone, Debug)]
+struct ProbeReply {
+    received_at: Duration,
+    report: NodeReport,
 }
 
 impl PreVoteState {
@@ -90,8 +97,12 @@ impl PreVoteState {
     }
 
     fn replies_within(&self, now: Duration, age: Duration) -> BTreeMap<DiskId, &NodeReport> {
-        let is_recent = |at: Duration| now.saturating_sub(at) < age;
-        self.replies.iter().filter(|(_, (at, _))| is_recent(*at)).map(|(p, (_, r))| (p.disk, r)).collect()
+        self.reports_within(now, age).map(|(peer, report)| (peer.disk, report)).collect()
+    }
+
+    fn reports_within(&self, now: Duration, age: Duration) -> impl Iterator<Item = (&PeerId, &NodeReport)> {
+        let recent = self.replies.iter().filter(move |(_, reply)| now.saturating_sub(reply.received_at) < age);
+        recent.map(|(peer, reply)| (peer, &reply.report))
     }
 }
 
@@ -116,7 +127,7 @@ pub(super) enum VoteResult {
 
 impl Core {
     /// The newest configuration among this node's own and those in the replies. Only replies from disks that an active
-    /// configuration names count (R2, R3).
+    /// configuration names count, because another disk knows nothing of the votes and records of a member (R2, R3).
     fn newest_configuration<'a>(&'a self, replies: &BTreeMap<DiskId, &'a NodeReport>) -> Option<&'a Configuration> {
         let mut newest = self.promise.configuration.as_ref()?;
         if omits!(self, NewestConfiguration) {
@@ -245,9 +256,7 @@ impl Core {
         let is_removed =
             self.newest_configuration(&replies).is_some_and(|c| !c.all_members().any(|m| m.disk == self.me.disk));
         let others = self.other_members(&replies, |_| true);
-        for (addr, disk) in others.clone() {
-            self.send(addr, Some(disk), Message::Probe);
-        }
+        self.send_to_all(others.clone(), &Message::Probe);
         // The others may have been moved while this node was down.
         self.probe_known_nodes();
         if is_removed {
@@ -259,18 +268,18 @@ impl Core {
         self.maybe_campaign();
     }
 
-    /// Address and disk of the other members of the active configurations whose part satisfies `is_asked`.
+    /// The other members of the active configurations whose part satisfies `is_asked`.
     fn other_members(
         &self,
         replies: &BTreeMap<DiskId, &NodeReport>,
         is_asked: impl Fn(Part) -> bool,
-    ) -> Vec<(String, DiskId)> {
+    ) -> Vec<Recipient> {
         let Some(configuration) = self.newest_configuration(replies) else { return Vec::new() };
         // A voter that is becoming a spare has both parts until that is confirmed.
         let had_part = |disk| configuration.active().filter_map(|r| r.member(disk)).any(|m| is_asked(m.part));
         let has_part = |m: &Member| if omits!(self, FormerVoter) { is_asked(m.part) } else { had_part(m.disk) };
         let others = configuration.all_members().filter(|m| m.disk != self.me.disk && has_part(m));
-        others.map(|m| (m.addr.clone(), m.disk)).collect()
+        others.map(Recipient::from).collect()
     }
 
     pub(super) fn on_report(&mut self, from: PeerId, report: NodeReport, reads: u32) {
@@ -288,13 +297,14 @@ impl Core {
                 self.save();
             }
         }
-        self.pre_vote.replies.insert(from, (self.facts.now, report));
+        self.pre_vote.replies.insert(from, ProbeReply { received_at: self.facts.now, report });
         if self.promise.configuration.is_some() {
             self.maybe_campaign();
         }
     }
 
-    /// Becomes a candidate if this node would win, and no better candidate still has its turn (R18, R19, R33).
+    /// Becomes a candidate if this node would win, and no better candidate still has its turn. Among equal logs, a node in a
+    /// preferred zone has the first turn (R33).
     fn maybe_campaign(&mut self) {
         let timeouts = self.timeouts();
         let now = self.facts.now;
@@ -466,7 +476,7 @@ impl Core {
     fn become_candidate(&mut self, take_over: Option<Epoch>, force: ForcedPromotion) {
         let timeouts = self.timeouts();
         let now = self.facts.now;
-        let known = self.pre_vote.replies.values().map(|(_, r)| r.epoch);
+        let known = self.pre_vote.replies.values().map(|reply| reply.report.epoch);
         let highest = known.chain([self.promise.epoch, self.facts.last.epoch]).max().unwrap_or_default();
         let epoch = highest.next();
         self.promise.epoch = epoch;
@@ -494,15 +504,14 @@ impl Core {
         let message = Message::RequestVote { epoch: candidate.epoch, take_over: candidate.take_over };
         let votes: BTreeMap<_, _> = candidate.votes.iter().map(|(d, r)| (*d, r)).collect();
         let may_vote = |part| matches!(part, Part::Voter | Part::Witness);
-        let missing = self.other_members(&votes, may_vote).into_iter().filter(|(_, disk)| !votes.contains_key(disk));
-        for (addr, disk) in missing.collect::<Vec<_>>() {
-            self.send(addr, Some(disk), message.clone());
-        }
+        let mut missing = self.other_members(&votes, may_vote);
+        missing.retain(|voter| !votes.contains_key(&voter.disk));
+        self.send_to_all(missing, &message);
     }
 
     pub(super) fn on_vote(&mut self, from: PeerId, epoch: Epoch, granted: bool, report: NodeReport) {
         // Even a late or denied vote says what the voter knows, like the answer to a probe.
-        self.pre_vote.replies.insert(from, (self.facts.now, report.clone()));
+        self.pre_vote.replies.insert(from, ProbeReply { received_at: self.facts.now, report: report.clone() });
         let Role::Candidate(candidate) = &mut self.role else { return };
         if candidate.epoch != epoch {
             return;
@@ -563,7 +572,7 @@ impl Core {
     }
 
     fn is_voter_by_probes(&self) -> bool {
-        let replies = self.pre_vote.replies.iter().map(|(peer, (_, report))| (peer.disk, report)).collect();
+        let replies = self.pre_vote.replies.iter().map(|(peer, reply)| (peer.disk, &reply.report)).collect();
         let me = self.newest_configuration(&replies).and_then(|c| c.rule.member(self.me.disk));
         me.is_some_and(|m| m.part == Part::Voter)
     }
@@ -577,7 +586,8 @@ impl Core {
         self.pre_vote.wait_until = self.facts.now + self.random_below(self.election_turn());
     }
 
-    /// Stores the first configuration of the new epoch and starts it (R6).
+    /// Stores the first configuration of the new epoch, and starts the epoch. The newest configuration may have reached only a few
+    /// nodes, and storing it again with the new epoch supersedes all others (R6).
     fn become_primary(&mut self, lossy: bool) {
         let Role::Candidate(candidate) = &self.role else { return };
         let votes: BTreeMap<_, _> = candidate.votes.iter().map(|(d, r)| (*d, r)).collect();
@@ -602,11 +612,12 @@ impl Core {
                 m.addr = self.options.addr.clone();
                 m.client_addr = self.options.client_addr.clone();
             } else if let Some(moved) = self.moved.get(&m.disk) {
-                (m.addr, m.client_addr) = moved.clone();
+                m.addr = moved.addr.clone();
+                m.client_addr = moved.client_addr.clone();
             }
         }
         // A learner that leads is the first voter of the new timeline.
-        rule.members.iter_mut().filter(|m| m.disk == me).for_each(|m| (m.part, m.in_sync) = (Part::Voter, true));
+        rule.set_part(me, Part::Voter);
         let is_destroyed = |m: &Member| candidate.force.destroyed.contains(&m.node);
         let destroyed: BTreeSet<DiskId> = newest.all_members().filter(|m| is_destroyed(m)).map(|m| m.disk).collect();
         if !destroyed.is_empty() {
@@ -647,13 +658,13 @@ impl Core {
         }
     }
 
-    /// Creates a cluster or asks to join one, on a node without a configuration (R0).
+    /// Creates a cluster or asks to join one, on a node without a configuration. Such a node may have lost its disk, so it creates a
+    /// cluster only after every listed node has replied that it belongs to none (R0).
     fn create_or_join_cluster(&mut self) {
         let timeouts = self.timeouts();
         let now = self.facts.now;
         self.probe_known_nodes();
-        let recent = |at: &Duration| now.saturating_sub(*at) < timeouts.timeout;
-        let replies = || self.pre_vote.replies.iter().filter(|(_, (at, _))| recent(at)).map(|(p, (_, r))| (p, r));
+        let replies = || self.pre_vote.reports_within(now, timeouts.timeout);
         let known = replies().filter_map(|(_, r)| r.configuration.as_ref()).max_by_key(|c| c.stored());
         if let Some(configuration) = known {
             // Joining would discard the data, and with it the rollback that the operator wants.
@@ -664,7 +675,7 @@ impl Core {
                      cluster, stop its nodes and move their data away. To join it instead, start this node with an empty directory",
                 );
             }
-            let members = configuration.all_members().map(|m| (m.addr.clone(), m.disk)).collect();
+            let members = configuration.all_members().map(Recipient::from).collect();
             let has_primary = replies().any(|(_, r)| r.primary_alive);
             let restored = replies().find(|(_, r)| r.has_data && r.epoch == Epoch(0) && r.configuration.is_none());
             return self.ask_to_join(members, has_primary, restored.map(|(peer, _)| peer.node));
@@ -698,7 +709,7 @@ impl Core {
             let (part, client_addr) = if *node == self.me.node {
                 (self.options.part, self.options.client_addr.clone())
             } else {
-                let report = found(*node)?.1;
+                let (_, report) = found(*node)?;
                 (report.part?, report.client_addr.clone())
             };
             let disk = disk(*node)?;

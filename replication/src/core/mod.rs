@@ -77,7 +77,8 @@ impl Promise {
 /// The local node's clock, log and disk state, which the driver passes to the core with each event.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalFacts {
-    /// A clock that never goes back and advances while the machine is suspended (R24).
+    /// A clock that never goes back and advances while the machine is suspended. Otherwise, a primary would wake up with a read
+    /// lease that has ended for its voters (R24).
     pub now: Duration,
     /// End of the local log.
     pub last: LogEnd,
@@ -256,6 +257,26 @@ pub struct CoreOptions {
     pub seed: u64,
 }
 
+/// A member to which a message goes.
+#[derive(Clone, Debug)]
+struct Recipient {
+    addr: String,
+    disk: DiskId,
+}
+
+impl From<&Member> for Recipient {
+    fn from(member: &Member) -> Self {
+        Self { addr: member.addr.clone(), disk: member.disk }
+    }
+}
+
+/// Where a member runs that was moved.
+#[derive(Clone, Debug)]
+struct NewAddresses {
+    addr: String,
+    client_addr: String,
+}
+
 /// The state machine of one node.
 #[derive(Clone, Debug)]
 pub struct Core {
@@ -270,8 +291,8 @@ pub struct Core {
     /// The earliest time for a vote after a restart, because a voter does not remember its read leases (R23).
     may_vote_from: Duration,
     primary_heard_at: Option<Duration>,
-    /// Members that were moved: where they are now, and where they answer clients.
-    moved: BTreeMap<DiskId, (String, String)>,
+    /// The members that no longer run at their address in the configuration.
+    moved: BTreeMap<DiskId, NewAddresses>,
     /// When this node tried to hand over to a preferred zone (R33).
     preferred_zone_attempts: Vec<Duration>,
     /// A vote that waits for the read lease to end.
@@ -288,7 +309,7 @@ pub struct Core {
     /// The last record that this node knows to be committed (R37).
     committed: LogEnd,
     /// The last primary that this node followed, and how far its log was on its disk.
-    primary_durable: Option<(PeerId, Lsn)>,
+    primary_durable: Option<committed::PrimaryDurable>,
     random: u64,
     /// The newest format that this node reads.
     max_format: u32,
@@ -562,7 +583,7 @@ impl Core {
     }
 
     fn on_envelope(&mut self, envelope: Envelope, reads: u32) {
-        // It may be meant for the disk that this node had before (R2).
+        // The message may be meant for an earlier disk of this node, whose votes and records the node has forgotten (R2).
         if envelope.to.is_some_and(|to| to != self.me.disk) && !omits!(self, DiskId) {
             return;
         }
@@ -577,7 +598,7 @@ impl Core {
         if known.is_none_or(|m| (&m.addr, &m.client_addr) == (&from_addr, &client_addr)) {
             self.moved.remove(&from.disk);
         } else {
-            self.moved.insert(from.disk, (from_addr.clone(), client_addr.clone()));
+            self.moved.insert(from.disk, NewAddresses { addr: from_addr.clone(), client_addr: client_addr.clone() });
         }
         match message {
             Message::Probe => self.on_probe(from, from_addr, client_addr),
@@ -626,11 +647,17 @@ impl Core {
 
     /// Sends a message to a disk, or to any node at `addr`.
     fn send(&mut self, addr: String, to: Option<DiskId>, message: Message) {
-        let addr = to.and_then(|disk| self.moved.get(&disk)).map_or(addr, |(moved, _)| moved.clone());
+        let addr = to.and_then(|disk| self.moved.get(&disk)).map_or(addr, |moved| moved.addr.clone());
         let from_addr = self.options.addr.clone();
         let client_addr = self.options.client_addr.clone();
         let envelope = Envelope { from: self.me, from_addr, client_addr, zone: self.options.zone.clone(), to, message };
         self.effects.push(Effect::Send { addr, envelope });
+    }
+
+    fn send_to_all(&mut self, recipients: Vec<Recipient>, message: &Message) {
+        for Recipient { addr, disk } in recipients {
+            self.send(addr, Some(disk), message.clone());
+        }
     }
 
     fn save(&mut self) {

@@ -9,7 +9,7 @@ use super::connections::ConnectionHealth;
 use super::distance::RoundTrips;
 use super::early_ack::EarlyAckTracker;
 use super::successor::HandOver;
-use super::{Core, Effect, LogEnd, Message, PrimaryProgress, Role, STALL, Timeouts, omits};
+use super::{Core, Effect, LogEnd, Message, PrimaryProgress, Recipient, Role, STALL, Timeouts, omits};
 use crate::configuration::{Configuration, ConfigurationId, StoredConfiguration};
 use crate::rule::{CommitRule, DiskId, Member, Part};
 use crate::survival::SurvivalFacts;
@@ -81,7 +81,8 @@ pub struct PrimaryState {
     /// Rules that a record must satisfy, besides that of a pending configuration.
     pub(super) in_force: Vec<CommitRule>,
     pub(super) superseded: Option<Vec<CommitRule>>,
-    /// Whether a configuration of this epoch has been confirmed (R9).
+    /// Whether a configuration of this epoch has been confirmed. Until then, another election could replace records of this log,
+    /// so the node commits nothing and serves no fresh reads (R9).
     pub(super) is_established: bool,
     /// Disks that an operator declared destroyed. They count as having stored the first configuration.
     destroyed: BTreeSet<DiskId>,
@@ -90,9 +91,16 @@ pub struct PrimaryState {
     timeouts_since: ConfigurationId,
     pub(super) heartbeat_at: Duration,
     pub(super) hand_over: Option<HandOver>,
-    /// When members last left the in-sync set (R13).
-    pub(super) departures: Vec<(DiskId, Duration)>,
+    /// The recent departures from the in-sync set. Each one has paused writes, so it delays the member's return (R13).
+    pub(super) departures: Vec<Departure>,
     pub(super) commit_samples: CommitSamples,
+}
+
+/// A member has left the in-sync set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Departure {
+    pub(super) disk: DiskId,
+    pub(super) at: Duration,
 }
 
 /// The commit LSN at two recent moments, a read lease apart. A replica keeps up as long as it has the older one.
@@ -209,6 +217,7 @@ impl PrimaryState {
             rules().all(|rule| rule.proves_leadership(rule.set(there)))
         };
         if enough(None) {
+            // This node suffices alone, so its leadership is proved for any time.
             return Some(Duration::MAX);
         }
         let mut times: Vec<_> = self.peers.values().filter_map(&time).collect();
@@ -220,7 +229,7 @@ impl PrimaryState {
 /// How long a primary can be sure that nobody else leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeadershipProof {
-    /// Reads that are answered before this time are fresh (R21).
+    /// Reads that are answered before this time are fresh, because every election needs a voter that has promised to wait (R21).
     pub read_lease_until: Duration,
     /// Reads that arrived before this time are fresh.
     pub proved: Duration,
@@ -238,7 +247,7 @@ impl Core {
         let read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.read_lease_from);
         let full_read_lease_from = state.latest_quorum_time(self.me.disk, rule, |p| p.full_read_lease_from);
         let proved = state.latest_quorum_time(self.me.disk, rule, |p| p.acked_heartbeat_sent_at);
-        // Clocks may run at slightly different speeds (R22).
+        // Clocks may run at slightly different speeds, and the lease must end here before it ends on the voter (R22).
         let end = |sent: Option<Duration>, timeouts: Timeouts| {
             sent.map(|sent| sent.saturating_add(timeouts.read_lease * 9 / 10))
         };
@@ -298,10 +307,8 @@ impl Core {
         }
         let epoch = self.promise.epoch;
         let members = self.promise.configuration.iter().flat_map(Configuration::all_members);
-        let others: Vec<_> = members.filter(|m| m.disk != self.me.disk).map(|m| (m.addr.clone(), m.disk)).collect();
-        for (addr, disk) in others {
-            self.send(addr, Some(disk), Message::SteppedDown { epoch });
-        }
+        let others = members.filter(|m| m.disk != self.me.disk).map(Recipient::from).collect();
+        self.send_to_all(others, &Message::SteppedDown { epoch });
         self.step_down();
     }
 
@@ -347,7 +354,8 @@ impl Core {
         })
     }
 
-    /// Sends a heartbeat to every member, with the configuration where it is not known yet (R15).
+    /// Sends a heartbeat to every member, with the configuration where it is not known yet. A heartbeat says how long the current
+    /// sync has been running, because a node with a stuck disk still sends heartbeats, but commits nothing (R15).
     pub(super) fn send_heartbeats(&mut self) {
         let Some((state, configuration)) = self.leading() else { return };
         let epoch = state.epoch;
@@ -449,7 +457,7 @@ impl Core {
         self.confirm_and_commit();
     }
 
-    /// Confirms the pending configuration (R8) and commits records (R9, R10), as far as the nodes have reported.
+    /// Confirms the pending configuration and commits records, as far as the nodes have reported. The four conditions follow below.
     pub(super) fn confirm_and_commit(&mut self) {
         let confirms = self.leading().is_some_and(|(state, configuration)| {
             !configuration.confirmed
@@ -460,6 +468,7 @@ impl Core {
         if confirms {
             self.confirm();
         }
+        // The set of disks that have a record changes only where the log of a node ends, so only those LSNs are candidates.
         let commit = self.leading().and_then(|(state, configuration)| {
             let durable = state.peers.values().map(|peer| peer.durable).chain([state.durable]);
             let new = durable.filter(|lsn| *lsn > state.commit && self.epoch_may_commit(state, *lsn));
@@ -481,7 +490,8 @@ impl Core {
         Some((state, self.configuration()?))
     }
 
-    /// R8: majorities of the configuration's voters, and of each predecessor's voters, have stored it.
+    /// Whether majorities of the configuration's voters, and of each predecessor's voters, have stored it. Then every later
+    /// election finds it, whichever configuration the candidate starts with (R8).
     fn majorities_store(&self, state: &PrimaryState, configuration: &Configuration) -> bool {
         let stores = |disk: DiskId| {
             let stored = state.peers.get(&disk).and_then(|peer| peer.stored_configuration);
@@ -491,23 +501,27 @@ impl Core {
         configuration.active().take(rules).all(|rule| rule.is_majority(rule.set(stores)))
     }
 
-    /// R8: the new rule holds for everything that may have been acknowledged.
+    /// Whether the new rule holds for everything that may have been acknowledged. After the confirmation, an election asks only the
+    /// nodes that the new rule needs, and must still find those records (R8).
     fn new_rule_holds(&self, state: &PrimaryState, rule: &CommitRule) -> bool {
         state.satisfies(rule, self.me.disk, self.last_acknowledged(state)) || omits!(self, OldRecords)
     }
 
-    /// R8: the last record that a client may have been told about, even before its commit.
+    /// The last record that a client may have been told about, even before its commit. A new primary does not know what its
+    /// predecessors have acknowledged, so its whole log up to `EpochStart` counts (R8).
     fn last_acknowledged(&self, state: &PrimaryState) -> Lsn {
         let committed = if state.is_established { state.commit } else { state.epoch_start };
         if omits!(self, EarlyRecords) { committed } else { committed.max(state.early_acks.needed()) }
     }
 
-    /// R9: nothing commits before a configuration of the epoch is confirmed, and older records only with `EpochStart`.
+    /// Nothing commits before a configuration of the epoch is confirmed, and older records only with `EpochStart`. A candidate
+    /// with a newer epoch in its log could replace them, however many nodes have them, until those also have `EpochStart` (R9).
     fn epoch_may_commit(&self, state: &PrimaryState, lsn: Lsn) -> bool {
         (state.is_established && lsn >= state.epoch_start) || omits!(self, EpochStart)
     }
 
-    /// R10: until a change is confirmed, a record must satisfy both the old rules and the new one.
+    /// Until a change is confirmed, a record must satisfy both the old rules and the new one, because the next election may find
+    /// either configuration (R10).
     fn all_rules_hold(&self, state: &PrimaryState, configuration: &Configuration, lsn: Lsn) -> bool {
         let pending = (!configuration.confirmed).then_some(&configuration.rule);
         let old = if omits!(self, OldRule) && pending.is_some() { &[][..] } else { &state.in_force };

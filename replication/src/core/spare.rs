@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::{ChangeRefusal, Core, Role, omits};
+use super::{ChangeRefusal, Core, Recipient, Role, omits};
 use crate::configuration::Configuration;
 use crate::rule::{CommitRule, DiskId, Member, NodeId, Part};
 
@@ -101,7 +101,7 @@ impl Core {
             return Ok(());
         }
         let disk = self.next_voter(node)?;
-        self.propose_if_workable(|rule| set_part(rule, disk, Part::Voter))
+        self.propose_if_workable(|rule| rule.set_part(disk, Part::Voter))
     }
 
     /// Makes `new` a voter, unless it is one, and removes the voter `old`.
@@ -123,7 +123,7 @@ impl Core {
         }
         let disk = self.next_voter(new)?;
         self.propose_if_workable(|rule| {
-            set_part(rule, disk, Part::Voter);
+            rule.set_part(disk, Part::Voter);
             rule.members.retain(|m| m.node != old);
         })
     }
@@ -154,7 +154,7 @@ impl Core {
     /// Asks the primary to add this node again, if a failover has undone its join, or if it was removed before it
     /// started and is set to rejoin. Its votes and its log are intact, so it keeps them. If another disk has taken its
     /// place, the primary waits until that one is silent (R14).
-    pub(super) fn rejoin_or_advise(&mut self, members: Vec<(String, DiskId)>) {
+    pub(super) fn rejoin_or_advise(&mut self, members: Vec<Recipient>) {
         if self.options.rejoin || self.is_being_added() {
             return self.ask_to_join(members, true, None);
         }
@@ -171,13 +171,6 @@ impl Core {
 }
 
 fn move_vote(rule: &mut CommitRule, voter: DiskId, spare: DiskId) {
-    set_part(rule, spare, Part::Voter);
-    set_part(rule, voter, Part::Spare);
-}
-
-fn set_part(rule: &mut CommitRule, disk: DiskId, part: Part) {
-    for member in rule.members.iter_mut().filter(|m| m.disk == disk) {
-        member.part = part;
-        member.in_sync = part == Part::Voter;
-    }
+    rule.set_part(spare, Part::Voter);
+    rule.set_part(voter, Part::Spare);
 }

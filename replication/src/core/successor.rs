@@ -23,6 +23,15 @@ impl HandOver {
     }
 }
 
+/// What speaks against a node as the next primary, the most serious first. The node with the lowest value goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Precedence {
+    is_unfit: bool,
+    is_out_of_sync: bool,
+    /// The node is outside the preferred zones, or does not keep up.
+    is_not_preferred: bool,
+}
+
 impl Core {
     /// Whether other nodes should lead before this one.
     pub(super) fn is_unfit(&self) -> bool {
@@ -72,9 +81,10 @@ impl Core {
         (!rule.has_enough_copies(with_space)).then_some(full.node)
     }
 
-    /// Orders the nodes that could lead, for elections and for every kind of hand-over. The lowest value goes first.
-    pub(super) fn precedence(&self, rule: &CommitRule, member: &Member, is_unfit: bool, keeps_up: bool) -> [bool; 3] {
-        [is_unfit, !member.in_sync, !(keeps_up && self.is_preferred(rule, member))]
+    /// Orders the nodes that could lead. Elections and every kind of hand-over use the same order, or one would undo the other.
+    pub(super) fn precedence(&self, rule: &CommitRule, member: &Member, is_unfit: bool, keeps_up: bool) -> Precedence {
+        let is_preferred = keeps_up && self.is_preferred(rule, member);
+        Precedence { is_unfit, is_out_of_sync: !member.in_sync, is_not_preferred: !is_preferred }
     }
 
     /// The replica that should lead next: `wanted` unless it is unfit, or without `wanted` the best one, even if unfit.
@@ -92,6 +102,8 @@ impl Core {
         let order = |m: &&Member| {
             let peer = peer(m);
             let precedence = self.precedence(rule, m, peer.is_unfit, peer.kept_up_since.is_some());
+            // A node with all tables on its disk serves faster than one that reads them from a repository, and does not depend on
+            // that. Among equals, the longest log catches up first.
             (precedence, peer.has_remote_tables, Reverse(peer.durable), m.node)
         };
         rule.members.iter().filter(is_able).filter(|m| is_wanted(m, peer(m))).min_by_key(order)

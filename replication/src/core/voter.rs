@@ -18,7 +18,7 @@ pub(super) struct VoteRequest {
 }
 
 impl Core {
-    /// Whether this node considers the primary of its epoch alive (R16).
+    /// Whether this node considers the primary of its epoch alive: a heartbeat has shown lately that its disk works (R16).
     pub(crate) fn primary_is_alive(&self) -> bool {
         match self.role {
             Role::Primary(_) => true,
@@ -60,7 +60,7 @@ impl Core {
             changed = true;
         }
         if changed && !omits!(self, StoredConfiguration) {
-            // On disk before the reply names it (R7).
+            // The primary counts the reply toward a confirmation, so the configuration must survive a crash by then (R7).
             self.save();
         }
         if self.configuration().is_some_and(|c| c.confirmed) && self.myself().is_some() {
@@ -71,7 +71,7 @@ impl Core {
             self.primary_heard_at = Some(now);
             self.pre_vote.reset();
         }
-        // A voter that was asked for its vote lets its read lease run out (R22).
+        // A voter that was asked for its vote lets its read lease run out. Otherwise, heartbeats would delay the vote forever (R22).
         let read_lease = self.deferred_vote.is_none();
         if read_lease {
             // By the configuration that the reply names.
@@ -134,7 +134,8 @@ impl Core {
         self.maybe_vote();
     }
 
-    /// Votes for the candidate that waits, once no read lease stands against it (R1, R22, R23).
+    /// Votes for the candidate that waits. While a read lease lasts, the old primary answers reads alone, so the vote waits for its
+    /// end (R22). That includes a lease which this node may have granted before a restart (R23).
     pub(super) fn maybe_vote(&mut self) {
         let must_wait = !self.read_lease_has_ended();
         let Some(request) = self.deferred_vote.take_if(|r| r.read_leases_given_up || !must_wait) else { return };
@@ -147,11 +148,13 @@ impl Core {
         if request.read_leases_given_up {
             self.planned_epoch = request.epoch;
         }
-        // The candidate gets the time to win (R20).
+        // A candidacy of this node would raise the epoch again, so the candidate gets the time to win (R20).
         self.pre_vote.postpone(self.facts.now + self.election_timeout());
+        // After a crash, the node must not vote for a second candidate in this epoch (R1).
         if !omits!(self, StoredVote) {
             self.save();
         }
+        // The vote says where the durable log ends, so `on_log_synced` sends it.
         self.effects.push(Effect::SyncLog { epoch: request.epoch });
         self.voting_for = Some(request);
     }
