@@ -17,7 +17,7 @@ use crate::exec;
 use crate::lsn::{CommitTs, Epoch, Lsn, Position};
 use crate::record::RecordError;
 use crate::table::budget;
-use crate::table::held::TransactionReadCache;
+use crate::table::transaction_reads::TransactionReadCache;
 use crate::tree::{Found, Scan, View};
 use crate::value::Value;
 

@@ -19,7 +19,7 @@ use super::large_reads::{self, LARGE_BYTES};
 use super::meta_cache::MetaBlockRef;
 use super::read_ahead::{READ_AHEAD_BYTES, ReadAhead};
 use super::reader::Table;
-use super::{EntryRef, KeyBounds, held};
+use super::{EntryRef, KeyBounds, transaction_reads};
 
 /// Number of blocks to look up at once in an index that is not pinned: at first, and at most.
 const LOOKUP_FIRST: usize = 8;
@@ -320,7 +320,7 @@ impl TableCursor {
     /// Reads the block and some of those after it, if that is useful. Returns false if only the block itself should be
     /// read. An error of a block that the scan may never need must not fail the scan, so it also returns false then.
     fn read_ahead(&mut self, step: BlockStep) -> Result<bool> {
-        if (step.last && self.cache_policy == CachePolicy::Keep) || held::is_active() {
+        if (step.last && self.cache_policy == CachePolicy::Keep) || transaction_reads::is_active() {
             return Ok(false);
         }
         let Some(bytes) = self.read_ahead.bytes_wanted(step.handle, self.cache_policy, self.table.cache()) else {

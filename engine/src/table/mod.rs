@@ -37,7 +37,6 @@ mod decoders;
 mod extents;
 pub(crate) mod filter;
 pub(crate) mod format;
-pub(crate) mod held;
 mod index;
 pub(crate) mod inspect;
 pub(crate) mod large_reads;
@@ -53,6 +52,7 @@ pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 pub(crate) mod times;
+pub(crate) mod transaction_reads;
 pub(crate) mod verify;
 
 pub(crate) use block::head_of;
@@ -60,9 +60,9 @@ pub use budget::{NotInMemory, Overrun, ReadBudget, from_memory, within_steps};
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
 pub use extents::{Extents, extents_for_prefix};
-pub use held::Prefetch;
 pub use large_reads::LargeReads;
 pub(crate) use tally::GetCounts;
+pub use transaction_reads::Prefetch;
 pub use verify::verify_table;
 
 /// A table file.

@@ -28,7 +28,7 @@ use super::meta_cache::{MetaBlock, MetaBlockRef};
 use super::read_ahead::ReadAhead;
 use super::tally::{GetCounts, ReadEvent};
 use super::times::CommitTimestamps;
-use super::{FoundVersion, RangeDelete, budget, held, large_reads, successor};
+use super::{FoundVersion, RangeDelete, budget, large_reads, successor, transaction_reads};
 
 /// Each call of [`Table::may_have`] justifies loading the filter of this many entries, which has about as many bytes.
 const ENTRIES_PER_QUESTION: u64 = 1024;
@@ -607,7 +607,8 @@ impl RawTable<'_> {
 
     fn read_into(&self, out: &mut [u8], at: BlockHandle) -> Result<()> {
         let from_file = |out: &mut [u8]| budget::read(self.file, out, at.offset);
-        held::read(self.path, out, at.offset, from_file).map_err(|e| self.report(Error::io("read", self.path, e)))
+        transaction_reads::read(self.path, out, at.offset, from_file)
+            .map_err(|e| self.report(Error::io("read", self.path, e)))
     }
 
     fn footer(&self) -> Result<Footer> {

@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::{KeyBounds, internal_end, internal_key, successor};
 
-use super::merge::MergeCursor;
+use super::merge_cursor::MergeCursor;
 use super::version::TreeVersion;
 use super::view::View;
 

@@ -43,7 +43,7 @@ pub(crate) mod inspect;
 mod manifest;
 mod manifest_file;
 mod memtable;
-mod merge;
+mod merge_cursor;
 mod overlay;
 mod pending;
 mod pressure;

@@ -12,7 +12,7 @@ use crate::table::large_reads::{self, LARGE_BYTES};
 use crate::table::{EntryRef, RangeDelete};
 
 use super::expiry_filter::ExpiryFilter;
-use super::merge::MergeCursor;
+use super::merge_cursor::MergeCursor;
 use super::version::TreeVersion;
 use super::view::{Entry, View};
 

@@ -19,7 +19,7 @@ use crate::table::{FoundVersion, GetCounts, KeyBounds, RangeDelete, below_end, k
 use super::flushed_ranges::FlushedRangeDeletes;
 use super::manifest::{LEVELS, ManifestState};
 use super::memtable::{Memtable, MemtableCursor};
-use super::merge::{HistoryCursor, LevelCursor, MergeCursor, MergeSource};
+use super::merge_cursor::{HistoryCursor, LevelCursor, MergeCursor, MergeSource};
 use super::waste::FlushTrigger;
 
 /// Number of filters of level 0 to check at once.

@@ -12,8 +12,8 @@ use crate::tree::manifest::{Edit, LAST_LEVEL, LeveledTable};
 use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, lock};
 
-use super::job::MergeJob;
-use super::subcompaction::Subcompaction;
+use super::merge::MergeJob;
+use super::part::Subcompaction;
 use super::version_filter::{DropCounts, DropReason};
 
 impl Tree {

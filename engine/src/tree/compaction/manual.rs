@@ -7,12 +7,12 @@ use crate::exec::Progress;
 use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, lock};
 
-use super::job::MergeJob;
 use super::layout::LevelLayout;
+use super::merge::MergeJob;
+use super::part::Subcompaction;
 use super::picker::{PickerOptions, pick_all_history, pick_all_main, pick_delete_only, pick_small};
 use super::run::STEP_BYTES;
 use super::state::ActiveCompaction;
-use super::subcompaction::Subcompaction;
 
 /// Maximum size of the merges that a program waits for when it closes or restores its database.
 const SMALL_MERGES_BYTES: u64 = 64 << 20;

@@ -14,16 +14,16 @@
 
 mod inputs;
 mod install;
-mod job;
 pub(super) mod layout;
 mod level0;
 mod manual;
+mod merge;
 pub(super) mod other_tables;
 pub(super) mod outputs;
+mod part;
 mod picker;
 mod run;
 mod state;
-mod subcompaction;
 mod sweep;
 #[cfg(test)]
 mod tests;

@@ -18,11 +18,11 @@ use crate::tree::manifest::HISTORY;
 use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, lock};
 
-use super::job::MergeJob;
 use super::layout::LevelLayout;
+use super::merge::MergeJob;
+use super::part::Subcompaction;
 use super::picker::{PickerOptions, Plan, pick, pick_delete_only};
 use super::state::{CompactionState, RunningSubcompaction};
-use super::subcompaction::Subcompaction;
 
 pub(super) const STEP_BYTES: usize = 1 << 20;
 /// When a smaller merge is selected because of little disk space, it leaves this fraction of the space to flushes and

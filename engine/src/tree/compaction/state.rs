@@ -6,9 +6,9 @@ use std::sync::Arc;
 use crate::space::CompactionReservation;
 use crate::tree::Tree;
 
-use super::job::MergeJob;
+use super::merge::MergeJob;
+use super::part::Subcompaction;
 use super::run::STEP_BYTES;
-use super::subcompaction::Subcompaction;
 
 /// The state of compaction between two steps.
 #[derive(Debug, Default)]

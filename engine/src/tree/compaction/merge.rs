@@ -19,15 +19,15 @@ use crate::table::reader::Table;
 use crate::table::times::CommitTimestamps;
 use crate::table::{KeyBounds, RangeDelete};
 use crate::tree::manifest::HISTORY;
-use crate::tree::merge::{LevelCursor, MergeCursor, MergeSource};
+use crate::tree::merge_cursor::{LevelCursor, MergeCursor, MergeSource};
 use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, waste};
 
 use super::layout::LevelLayout;
 use super::other_tables::OtherTables;
 use super::outputs::OutputTables;
+use super::part::{Subcompaction, SubcompactionKind, cut};
 use super::picker::HISTORY_SMALL_BYTES;
-use super::subcompaction::{Subcompaction, SubcompactionKind, cut};
 use super::version_filter::VersionFilter;
 
 /// Maximum size of the commit timestamps in one history table, in bytes.

@@ -8,7 +8,7 @@ use crate::space::CompactionReservation;
 use crate::table::superseded::SupersededVersion;
 use crate::table::times::CommitTimestamps;
 use crate::table::{EntryRef, KeyBounds};
-use crate::tree::merge::MergeCursor;
+use crate::tree::merge_cursor::MergeCursor;
 
 use super::outputs::OutputTables;
 use super::version_filter::{DropCounts, DropReason, FilterDecision, VersionFilter};
