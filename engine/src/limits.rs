@@ -94,11 +94,11 @@ pub struct Options {
 }
 
 /// Fraction of the memory limit for one memtable. With the default number of memtables, they take a third in total.
-const MEMTABLE_PART: u64 = 12;
+const MEMTABLE_DIVISOR: u64 = 12;
 /// Fraction of the memory limit for the log tail.
-const TAIL_PART: u64 = 24;
+const TAIL_DIVISOR: u64 = 24;
 /// Fraction of the memory limit for the temporary memory of flushes, merges and reads, and for allocator overhead.
-pub(crate) const WORK_PART: u64 = 8;
+pub(crate) const WORK_DIVISOR: u64 = 8;
 const MANIFEST_BYTES: u64 = 64 << 10;
 const FIRST_SEGMENT_BYTES: u64 = 512 << 10;
 pub(crate) const RETAINED_LOG_BYTES: u64 = 1 << 30;
@@ -124,15 +124,15 @@ impl Options {
             |of: u64, min: u64, max: u64| usize::try_from((memory_limit / of).clamp(min, max)).unwrap_or(usize::MAX);
         Self {
             segment_bytes: 24 << 20,
-            tail_memory_bytes: part(TAIL_PART, 64 << 10, 32 << 20),
+            tail_memory_bytes: part(TAIL_DIVISOR, 64 << 10, 32 << 20),
             retained_log_bytes: RETAINED_LOG_BYTES,
             has_log_limit: false,
-            memtable_bytes: part(MEMTABLE_PART, 64 << 10, 128 << 20),
+            memtable_bytes: part(MEMTABLE_DIVISOR, 64 << 10, 128 << 20),
             frozen_memtables_max: 3,
             block_bytes: 4 << 10,
             table_bytes: 32 << 20,
             level0_tables: LEVEL0_TABLES,
-            level_base_bytes: Self::level_base_of(part(MEMTABLE_PART, 64 << 10, 128 << 20) as u64),
+            level_base_bytes: Self::level_base_of(part(MEMTABLE_DIVISOR, 64 << 10, 128 << 20) as u64),
             manifest_bytes: MANIFEST_BYTES,
             merge_threads: crate::exec::cores().min(MERGE_THREADS_MOST),
             compaction_bytes_per_second: 0,
@@ -140,7 +140,7 @@ impl Options {
             scrub_interval: SCRUB_INTERVAL,
             memory_limit,
             history_window_us: 600 * 1_000_000,
-            disk_reserve_bytes: part(MEMTABLE_PART, 1 << 20, 128 << 20) as u64,
+            disk_reserve_bytes: part(MEMTABLE_DIVISOR, 1 << 20, 128 << 20) as u64,
         }
     }
 

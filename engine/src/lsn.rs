@@ -61,6 +61,34 @@ impl fmt::Display for CommitTs {
     }
 }
 
+/// The LSN of a record with its commit timestamp. Both grow together, so the order is that of the log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TimedLsn {
+    pub(crate) lsn: Lsn,
+    pub(crate) ts: CommitTs,
+}
+
+/// The oldest record at which the data can still be read. Flushes and merges drop the versions that only older reads could see.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HistoryFloor {
+    /// Reads at a lower LSN are rejected.
+    pub lsn: Lsn,
+    /// Commit timestamp of that record. A value that has expired by this time may be dropped.
+    pub ts: CommitTs,
+}
+
+impl HistoryFloor {
+    /// Returns the floor at which `record` is the oldest readable one.
+    pub(crate) const fn at(record: TimedLsn) -> Self {
+        Self { lsn: record.lsn, ts: record.ts }
+    }
+
+    /// Returns the oldest readable record.
+    pub(crate) const fn record(self) -> TimedLsn {
+        TimedLsn { lsn: self.lsn, ts: self.ts }
+    }
+}
+
 /// Hash over all records up to and including one: `chain = H(previous chain, record hash)`. Two logs with the same
 /// `(epoch, lsn, chain)` are identical up to there \[I4\].
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -110,4 +138,10 @@ pub struct Position {
     pub chain: Chain,
     /// Commit timestamp of the record.
     pub ts: CommitTs,
+}
+
+impl Position {
+    pub(crate) const fn timed_lsn(self) -> TimedLsn {
+        TimedLsn { lsn: self.lsn, ts: self.ts }
+    }
 }

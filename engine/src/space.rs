@@ -28,7 +28,7 @@ use crate::limits::{Options, SEGMENT_BYTES_MAX};
 /// Space that a flush needs in addition to the size of its memtable, for table metadata and the manifest.
 const FLUSH_SLACK_BYTES: u64 = 8 << 10;
 /// A rewrite that frees space leaves this fraction of the reserve to the manifest and other small files.
-const SMALL_FILES_PART: u64 = 16;
+const SMALL_FILES_DIVISOR: u64 = 16;
 
 /// What is waiting for disk space. Each stage includes the previous ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -110,12 +110,12 @@ impl Drop for FlushReservation<'_> {
 /// The space that the outputs of a merge occupy. It is not missing for writes, because it is free again when the merge
 /// ends or is canceled.
 #[derive(Debug)]
-pub(crate) struct CompactionReservation {
+pub(crate) struct MergeReservation {
     space: Arc<SpaceBudget>,
     bytes: u64,
 }
 
-impl CompactionReservation {
+impl MergeReservation {
     pub(crate) fn new(space: &Arc<SpaceBudget>) -> Self {
         Self { space: Arc::clone(space), bytes: 0 }
     }
@@ -127,7 +127,7 @@ impl CompactionReservation {
     }
 }
 
-impl Drop for CompactionReservation {
+impl Drop for MergeReservation {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -260,7 +260,7 @@ impl SpaceBudget {
 
     /// Space that stays free for small files, in bytes.
     fn small_files_bytes(&self) -> u64 {
-        (self.reserve_bytes() / SMALL_FILES_PART).max(FLUSH_SLACK_BYTES)
+        (self.reserve_bytes() / SMALL_FILES_DIVISOR).max(FLUSH_SLACK_BYTES)
     }
 
     pub(crate) fn segment_bytes(&self) -> u64 {

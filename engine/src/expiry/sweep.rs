@@ -20,7 +20,7 @@ const WRITES_PER_ENTRY: u64 = 2;
 const ENTRIES_PER_WRITE: u64 = 4;
 const STEP_ENTRIES: (u64, u64) = (1024, 65_536);
 /// A sweep step ends early when its record reaches this fraction of a memtable, or after `STEP_TIME` on a slow disk.
-const RECORD_PART: u64 = 8;
+const RECORD_DIVISOR: u64 = 8;
 const STEP_TIME: Duration = Duration::from_millis(200);
 
 /// Removes stale entries from an expiry or lease index, in passes whose work is proportional to the writes between
@@ -90,7 +90,7 @@ impl IndexSweep {
         let count =
             ((writes - pass.writes) * ENTRIES_PER_WRITE).clamp(STEP_ENTRIES.0.min(self.writes_min), STEP_ENTRIES.1);
         let clock = &store.env().clock;
-        let bytes_max = (store.tree().flush_bytes() / RECORD_PART).min(BATCH_BYTES_MAX as u64 / 2);
+        let bytes_max = (store.tree().flush_bytes() / RECORD_DIVISOR).min(BATCH_BYTES_MAX as u64 / 2);
         let end = clock.monotonic() + STEP_TIME;
         for entry in entries.by_ref().take(count as usize) {
             match entry? {

@@ -25,10 +25,10 @@ use crate::lsn::{Chain, CommitTs, Epoch, Lsn, Position};
 /// Offset of the first frame; the header is before it.
 pub(super) const FRAMES_AT: u64 = 4096;
 /// Zeros are written in steps of this size, so that a commit never waits long.
-const PIECE: usize = 1 << 20;
+const ZEROS_PER_STEP: usize = 1 << 20;
 /// Size of one write within a step. A larger size makes the page cache use larger units, which doubled the time of
 /// later small writes.
-const WRITE: usize = 16 << 10;
+const ZEROS_PER_WRITE: usize = 16 << 10;
 /// Zeros written after the header of a reused segment, so that the empty segment has an end.
 const FIRST_ZEROS: u64 = 4096;
 /// Minimum distance between index entries, in bytes. A reader starts at most this far before its record.
@@ -133,9 +133,9 @@ pub(super) const fn next_salt(before: u32) -> u32 {
 
 pub(super) fn write_zeros(file: &dyn File, from: u64, to: u64) -> std::io::Result<()> {
     let mut at = from;
-    let zeros = [0; WRITE];
+    let zeros = [0; ZEROS_PER_WRITE];
     while at < to {
-        let n = usize::try_from(to - at).unwrap_or(WRITE).min(WRITE);
+        let n = usize::try_from(to - at).unwrap_or(ZEROS_PER_WRITE).min(ZEROS_PER_WRITE);
         file.write_all_at(&zeros[..n], at)?;
         at += n as u64;
     }
@@ -196,7 +196,7 @@ impl BlankSegment {
     pub(super) fn fill(&mut self, env: &Env, log_dir: &Path) -> Result<bool> {
         match &self.step {
             PreparationStep::Fill(from) => {
-                let to = (from + PIECE as u64).min(self.bytes);
+                let to = (from + ZEROS_PER_STEP as u64).min(self.bytes);
                 write_zeros(&*self.file, *from, to).map_err(|e| Error::io("write", &self.path, e))?;
                 self.step = if to < self.bytes { PreparationStep::Fill(to) } else { PreparationStep::Sync };
             }

@@ -15,15 +15,15 @@ const FILL_TIME: Duration = Duration::from_secs(10);
 /// A short burst makes the next segment at most this many times as large.
 const GROWTH_MAX: u64 = 4;
 /// A segment has at least this fraction of the size of the log, because each one is an open file.
-const LOG_PART: u64 = 8;
+const LOG_DIVISOR: u64 = 8;
 /// A segment takes at most this fraction of the free disk space.
-const DISK_PART: u64 = 8;
+const DISK_DIVISOR: u64 = 8;
 
 /// A new log creates this many segments at once: one to write to, and the next one.
 const FIRST_SEGMENTS: u64 = 2;
 /// The first segments have this fraction of the maximum size. That is what writes and deletes may still add when
 /// another program has filled the disk.
-const FIRST_PART: u64 = 8;
+const FIRST_DIVISOR: u64 = 8;
 const FIRST_BYTES_MIN: u64 = 3 << 20;
 /// The first segments are small only if the disk has room for this many full segments. A log that has two full segments
 /// can reuse them without any free space, so it should get them while it can.
@@ -31,7 +31,7 @@ const AMPLE_SEGMENTS: u64 = 40;
 
 /// Returns the size limit for the segment with number `seq` in `dir`. Small first segments make a start quick and cheap.
 pub(super) fn limit_of(seq: u64, max: u64, fs: &dyn Fs, dir: &Path) -> u64 {
-    let small = (max / FIRST_PART).next_multiple_of(FIRST_BYTES_MIN);
+    let small = (max / FIRST_DIVISOR).next_multiple_of(FIRST_BYTES_MIN);
     let is_ample = || fs.free_bytes(dir).is_ok_and(|free| free / AMPLE_SEGMENTS >= max);
     if seq <= FIRST_SEGMENTS && small < max && is_ample() { small } else { max }
 }
@@ -80,13 +80,13 @@ impl SegmentSizer {
     pub(super) fn note(&mut self, FilledSegment { bytes, next_frame_bytes, log_bytes, at }: FilledSegment) {
         let took = at.saturating_sub(std::mem::replace(&mut self.began, at));
         let of_rate = (bytes as f64 * FILL_TIME.div_duration_f64(took).min(GROWTH_MAX as f64)) as u64;
-        let wanted = of_rate.max(2 * next_frame_bytes).max(log_bytes / LOG_PART);
+        let wanted = of_rate.max(2 * next_frame_bytes).max(log_bytes / LOG_DIVISOR);
         self.next = wanted.next_power_of_two().clamp(self.min, self.max);
     }
 
     /// Makes the next segment smaller if only `free` bytes of the disk may be used.
     pub(super) fn limit(&mut self, free: u64) {
-        let most = free / DISK_PART;
+        let most = free / DISK_DIVISOR;
         if self.next > most {
             self.next = most.checked_ilog2().map_or(0, |bits| 1 << bits).max(self.min);
         }

@@ -12,7 +12,7 @@ use crate::lsn::Lsn;
 
 /// A slot keeps its allowance while its segments take at most this fraction of the files that the process may open. Tables and
 /// connections need the rest, also the connection that lets the slot advance.
-const OPEN_FILES_PART: u64 = 4;
+const OPEN_FILES_DIVISOR: u64 = 4;
 
 /// The state of a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,7 +187,7 @@ impl SharedLog {
 
     /// The number of segments that an allowance covers at most. Each one is an open file.
     fn allowed_segments(&self) -> u64 {
-        self.env.fs.open_files_max() / OPEN_FILES_PART
+        self.env.fs.open_files_max() / OPEN_FILES_DIVISOR
     }
 
     /// Returns how much more log `slot` can retain if the disk has room for `disk_bytes`. `None` if it can never be lost.

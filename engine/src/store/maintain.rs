@@ -56,12 +56,14 @@ impl Store {
         }
         let flushed = self.tree.flushed().lsn;
         let applied = self.tree.applied().lsn;
+        // The tree freezes a full memtable itself. One that fills slowly would keep its log for too long.
         if !self.tree.has_frozen() && self.log.log_flush_is_due(flushed, applied) {
             self.tree.freeze();
         }
         self.tree.freeze_crowded();
         match self.tree.flush_step() {
             Ok(Progress::Worked) => {
+                // The flush has made log needless, room for another memtable, and a table that may make a compaction due.
                 self.release_step()?;
                 self.wake_apply.wake();
                 self.wake_compaction.wake();

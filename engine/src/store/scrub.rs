@@ -471,7 +471,8 @@ pub(super) struct Scrubber {
 impl Scrubber {
     /// Returns `None` if the scrub is turned off.
     pub(super) fn new(store: &Arc<Store>) -> Option<Self> {
-        let (rate, interval) = store.tree.scrub_options();
+        let rate = store.tree.options().scrub_bytes_per_second;
+        let interval = store.tree.options().scrub_interval;
         let now = store.env.clock.monotonic();
         let next_pass = now + interval.min(FIRST_PASS_DELAY);
         (rate > 0).then(|| Self { store: Arc::clone(store), rate, interval, next_pass, not_before: now })

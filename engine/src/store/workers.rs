@@ -21,7 +21,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 const SAMPLING_PAUSE_FACTOR: u32 = 9;
 /// Merges that are not due also wait until less than this fraction of a memtable is written in [`IDLE_AFTER`]. Otherwise, steady
 /// writes would cause one after each flush.
-const FEW_WRITES_PART: u64 = 16;
+const FEW_WRITES_DIVISOR: u64 = 16;
 
 impl Store {
     /// Starts the background threads of a node. Dropping the result stops and joins them.
@@ -80,7 +80,7 @@ impl Store {
     /// Starts the compaction thread and its helpers for large merges.
     fn spawn_compaction(self: &Arc<Self>) -> Result<Vec<WorkerThread>> {
         let failed = |e| Error::io("start a thread for", &self.dir, e);
-        let worker = Compaction::new(self);
+        let worker = CompactionThread::new(self);
         let thread = WorkerThread::spawn_in_background("compaction", self.wake_compaction.clone(), worker);
         let mut threads = vec![thread.map_err(failed)?];
         for (n, wake) in self.wake_helpers.iter().enumerate() {
@@ -119,19 +119,23 @@ impl Store {
 
 /// A counter, and the time of its last change.
 #[derive(Clone, Copy)]
-struct Activity(u64, Duration);
+struct Activity {
+    count: u64,
+    changed: Duration,
+}
 
 impl Activity {
     fn is_idle(&mut self, count: u64, now: Duration) -> bool {
-        if count != self.0 {
-            *self = Self(count, now);
+        if count != self.count {
+            *self = Self { count, changed: now };
         }
-        now.saturating_sub(self.1) >= IDLE_AFTER
+        now.saturating_sub(self.changed) >= IDLE_AFTER
     }
 }
 
-/// Runs the compactions that are due, and optional ones when the store is idle.
-struct Compaction {
+/// The compaction thread. It runs the compactions that are due, and optional ones when the store is idle. Each flush wakes it, and
+/// otherwise it looks for work after each [`PAUSE`].
+struct CompactionThread {
     store: Arc<Store>,
     flushes: Activity,
     writes: Activity,
@@ -139,14 +143,22 @@ struct Compaction {
     not_before: Duration,
     /// Length and end of the pause after a merge failed because too many files were open. The pause grows, because
     /// the whole merge has to be repeated.
-    refused: (Duration, Duration),
+    retry_pause: Duration,
+    retry_at: Duration,
 }
 
-impl Compaction {
+impl CompactionThread {
     fn new(store: &Arc<Store>) -> Self {
         let now = store.env.clock.monotonic();
-        let none = Activity(0, now);
-        Self { store: Arc::clone(store), flushes: none, writes: none, not_before: now, refused: Default::default() }
+        let none = Activity { count: 0, changed: now };
+        Self {
+            store: Arc::clone(store),
+            flushes: none,
+            writes: none,
+            not_before: now,
+            retry_pause: Duration::ZERO,
+            retry_at: Duration::ZERO,
+        }
     }
 
     fn compact(&mut self) -> Result<Progress> {
@@ -158,7 +170,8 @@ impl Compaction {
         }
         let before = self.store.tree.merged_bytes();
         let progress = self.compact_or_settle()?;
-        if rate.is_none() && self.store.tree.merging() == (true, true) {
+        // Helpers do not keep to the rate, so they work only while none applies.
+        if rate.is_none() && self.store.tree.has_part_waiting() {
             self.store.wake_helpers.iter().for_each(Wake::wake);
         }
         if let Some(rate) = rate {
@@ -169,7 +182,7 @@ impl Compaction {
     }
 
     fn compact_or_settle(&mut self) -> Result<Progress> {
-        // Under steady writes a merge is always due, so this must come first.
+        // Under steady writes a merge is always due, so an urgent or unfinished sweep must come first.
         if self.store.reclaim(false)? == Progress::Worked {
             return Ok(Progress::Worked);
         }
@@ -177,9 +190,10 @@ impl Compaction {
         if progress != Progress::Idle {
             return Ok(progress);
         }
+        // Nothing is due. The remaining work is optional, and waits until the store is idle.
         let now = self.store.env.clock.monotonic();
         let tree = &self.store.tree;
-        let few_bytes = self.store.tree.flush_bytes() / FEW_WRITES_PART;
+        let few_bytes = self.store.tree.flush_bytes() / FEW_WRITES_DIVISOR;
         let has_few_writes = self.writes.is_idle(tree.unflushed_bytes() / few_bytes.max(1), now);
         if !self.flushes.is_idle(tree.flushes(), now) {
             return Ok(Progress::Sleep(PAUSE));
@@ -198,38 +212,37 @@ impl Compaction {
     }
 }
 
-impl Drop for Compaction {
+impl Drop for CompactionThread {
     fn drop(&mut self) {
         self.store.tree.retired.set_enabled(false);
     }
 }
 
-impl Worker for Compaction {
+impl Worker for CompactionThread {
     fn step(&mut self) -> Progress {
         self.store.tree.retired.release();
-        let (pause, until) = self.refused;
         let now = self.store.env.clock.monotonic();
-        if now < until {
-            return Progress::Sleep(until - now);
+        if now < self.retry_at {
+            return Progress::Sleep(self.retry_at - now);
         }
         match self.compact() {
             Ok(progress) => {
                 if !self.store.tree.merge_file().waits() {
-                    self.refused.0 = Duration::ZERO;
+                    self.retry_pause = Duration::ZERO;
                 }
                 progress
             }
             Err(Error::TooManyFiles { .. }) => {
-                let pause = (pause * 2).clamp(PAUSE, RETRY_PAUSE_MAX);
-                self.refused = (pause, self.store.env.clock.monotonic() + pause);
-                Progress::Sleep(pause)
+                self.retry_pause = (self.retry_pause * 2).clamp(PAUSE, RETRY_PAUSE_MAX);
+                self.retry_at = self.store.env.clock.monotonic() + self.retry_pause;
+                Progress::Sleep(self.retry_pause)
             }
             Err(e) => self.store.background_error(&e),
         }
     }
 }
 
-/// Merges parts of the merge that [`Compaction`] has started.
+/// A helper thread. It works on parts of the merge that the compaction thread has started.
 struct MergeHelper {
     store: Arc<Store>,
 }
@@ -405,7 +418,7 @@ mod tests {
     fn flushes_and_merges_without_file_handles_are_repeated_after_a_pause() {
         let (fs, fatal, clock, store) = store();
         let mut flush = flush_worker(&store);
-        let mut merge = Compaction::new(&store);
+        let mut merge = CompactionThread::new(&store);
         run(&mut flush);
         freeze_one(&store, 0);
         fs.set_open_files_max(fs.open_files());
@@ -443,7 +456,7 @@ mod tests {
     fn the_compaction_thread_of_a_node_removes_the_tables_that_a_reader_has_used_last() {
         let (fs, _, _, store) = store();
         let mut flush = flush_worker(&store);
-        let mut merge = Compaction::new(&store);
+        let mut merge = CompactionThread::new(&store);
         store.tree.retired.set_enabled(true);
         for n in 0..6 {
             freeze_one(&store, n);
@@ -462,7 +475,7 @@ mod tests {
     fn a_merge_that_is_not_due_waits_until_the_writes_end() {
         let (_, _, clock, store) =
             store_with(&Options { segment_bytes: 4 << 20, ..Options::with_memory_limit(64 << 20) });
-        let mut merge = Compaction::new(&store);
+        let mut merge = CompactionThread::new(&store);
         for n in 0..2 {
             store.tree.compact_all().unwrap();
             freeze_one(&store, n);

@@ -150,7 +150,8 @@ impl TableBuilder {
             }
             Some(envelope) => {
                 if let Some(CommitTs(at)) = Value::decode(envelope).ok().and_then(|v| v.expiry) {
-                    p.expiry = if p.expiring == 0 { (at, at) } else { (p.expiry.0.min(at), p.expiry.1.max(at)) };
+                    p.expiry.first = if p.expiring == 0 { at } else { p.expiry.first.min(at) };
+                    p.expiry.last = p.expiry.last.max(at);
                     p.expiring += 1;
                 }
             }

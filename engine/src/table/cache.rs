@@ -16,7 +16,7 @@ use super::block::Block;
 use super::cache_key::{CacheKey, CacheKeyHasher};
 use super::meta_cache::MetaCache;
 use super::tally::{GetCounts, ReadCounters, ReadCounts, ReadEvent};
-use crate::limits::{Options, WORK_PART};
+use crate::limits::{Options, WORK_DIVISOR};
 
 /// After this many changes of the memory share without a read of an unpinned index or filter, those are removed from
 /// memory.
@@ -25,9 +25,9 @@ const UNUSED_MAX: u32 = 16;
 const STEPS: u64 = 8;
 
 /// The minimum of the block cache, as a fraction of the memory limit.
-const CACHE_PART: u64 = 8;
+const CACHE_DIVISOR: u64 = 8;
 /// The maximum for all blocks that scans read ahead, as a fraction of the memory limit.
-const RUNS_PART: u64 = 64;
+const RUNS_DIVISOR: u64 = 64;
 
 /// Whether a read adds its blocks to the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,12 +69,12 @@ impl Options {
         let missed = CacheAdmissionFilter::bytes_of(blocks_of(self.memory_limit, self.block_bytes));
         let others =
             (memtables.saturating_add(self.tail_memory_bytes) as u64).saturating_add(held).saturating_add(missed);
-        self.memory_limit.saturating_sub(others.saturating_add(self.memory_limit / WORK_PART))
+        self.memory_limit.saturating_sub(others.saturating_add(self.memory_limit / WORK_DIVISOR))
     }
 
     /// Returns the minimum for the block cache, including the indexes and filters that are not pinned.
     pub(crate) const fn cache_bytes_least(&self) -> u64 {
-        self.memory_limit / CACHE_PART
+        self.memory_limit / CACHE_DIVISOR
     }
 
     /// Returns the maximum for pinned indexes and filters: what remains if all memtables are full and the cache has its
@@ -147,7 +147,7 @@ impl BlockCache {
             next_table: AtomicU64::new(0),
             admission: CacheAdmissionFilter::new(items),
             runs: AtomicU64::new(0),
-            runs_most: bytes / RUNS_PART,
+            runs_most: bytes / RUNS_DIVISOR,
             tally: ReadCounters::default(),
         }
     }

@@ -6,10 +6,10 @@
 use super::block_builder::KEPT_BYTES_MAX;
 
 /// A block is incompressible if LZ4 saves less than this fraction of it.
-const GAIN_PART: usize = 32;
+const GAIN_DIVISOR: usize = 32;
 /// The distance between two samples is this fraction of the incompressible bytes before them. That limits the compressible ones that
 /// can be missed.
-const SKIP_PART: usize = 32;
+const SKIP_DIVISOR: usize = 32;
 /// Maximum distance between two samples, in bytes.
 const SKIP_BYTES_MAX: usize = 64 << 10;
 
@@ -37,10 +37,10 @@ impl Compressor {
             self.output = vec![0; bound];
         }
         let len = lz4::block::compress_to_buffer(raw, None, false, &mut self.output).unwrap_or(raw.len());
-        if len < raw.len() - raw.len() / GAIN_PART {
+        if len < raw.len() - raw.len() / GAIN_DIVISOR {
             self.incompressible_bytes = 0;
         }
-        self.skip_bytes = (self.incompressible_bytes / SKIP_PART).min(SKIP_BYTES_MAX);
+        self.skip_bytes = (self.incompressible_bytes / SKIP_DIVISOR).min(SKIP_BYTES_MAX);
         let is_shorter = len < raw.len();
         if is_shorter {
             buffer.truncate(start);

@@ -20,7 +20,7 @@ use super::index::{Index, IndexBuilder};
 use super::reader::Table;
 use super::superseded::SupersededVersion;
 use super::times::CommitTimestamps;
-use super::{EntryRef, GetCounts, KeyBounds, RangeDelete, parse_table_name, table_name, verify_table};
+use super::{EntryRef, GetCounts, KeyBounds, RangeDelete, Span, parse_table_name, table_name, verify_table};
 use crate::codec::Cursor;
 use crate::decoder::{Decoder, twice, with_checksum};
 use crate::fs::sim::SimFs;
@@ -263,7 +263,7 @@ fn properties_seeds() -> Vec<Vec<u8>> {
         min_key: b"\x01a".to_vec(),
         max_key: b"\x01z".to_vec(),
         max_lsn: Lsn(u64::MAX),
-        expiry: (5, 500),
+        expiry: Span { first: 5, last: 500 },
         superseded: Lsn(9),
         index: handle,
         ..Properties::default()

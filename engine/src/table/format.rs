@@ -14,12 +14,12 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::codec::{Cursor, Malformed, put_slice, put_varint};
 use crate::fault::{Bug, planted};
 use crate::limits::BATCH_BYTES_MAX;
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::{CommitTs, Lsn, TimedLsn};
 
-use super::RangeDelete;
 use super::block::INTERNAL_KEY_MAX;
 use super::compressor::Compressor;
 use super::last_buffer;
+use super::{RangeDelete, Span};
 
 /// The format version that this program reads and writes.
 pub(crate) const VERSION: u32 = 4;
@@ -196,10 +196,10 @@ pub(crate) struct Properties {
     /// Commit timestamp of the newest record that the table was made from.
     pub(crate) max_ts: CommitTs,
     /// First and last pair in the times section, or zero.
-    pub(crate) first_time: (Lsn, CommitTs),
-    pub(crate) last_time: (Lsn, CommitTs),
+    pub(crate) first_time: TimedLsn,
+    pub(crate) last_time: TimedLsn,
     /// Earliest and latest expiry of the entries that expire, in microseconds of commit time, or zero.
-    pub(crate) expiry: (u64, u64),
+    pub(crate) expiry: Span<u64>,
     /// Highest superseding LSN of a history table; zero for other tables.
     pub(crate) superseded: Lsn,
     pub(super) ranges: BlockHandle,
@@ -218,11 +218,11 @@ impl Properties {
         for n in [self.min_lsn.0, self.max_lsn.0, self.max_ts.0] {
             put_varint(&mut out, n);
         }
-        for (lsn, ts) in [self.first_time, self.last_time] {
+        for TimedLsn { lsn, ts } in [self.first_time, self.last_time] {
             put_varint(&mut out, lsn.0);
             put_varint(&mut out, ts.0);
         }
-        for n in [self.expiry.0, self.expiry.1, self.superseded.0] {
+        for n in [self.expiry.first, self.expiry.last, self.superseded.0] {
             put_varint(&mut out, n);
         }
         for handle in [self.ranges, self.times, self.filter, self.index] {
@@ -252,9 +252,9 @@ impl Properties {
             min_lsn: Lsn(c.varint()?),
             max_lsn: Lsn(c.varint()?),
             max_ts: CommitTs(c.varint()?),
-            first_time: (Lsn(c.varint()?), CommitTs(c.varint()?)),
-            last_time: (Lsn(c.varint()?), CommitTs(c.varint()?)),
-            expiry: (c.varint()?, c.varint()?),
+            first_time: TimedLsn { lsn: Lsn(c.varint()?), ts: CommitTs(c.varint()?) },
+            last_time: TimedLsn { lsn: Lsn(c.varint()?), ts: CommitTs(c.varint()?) },
+            expiry: Span { first: c.varint()?, last: c.varint()? },
             superseded: Lsn(c.varint()?),
             ranges: BlockHandle::decode(&mut c)?,
             times: BlockHandle::decode(&mut c)?,

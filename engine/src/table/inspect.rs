@@ -15,7 +15,7 @@ use super::cursor::TableCursor;
 use super::format::{BlockHandle, FOOTER_BYTES, FRAME_BYTES, Origin, VERSION};
 use super::reader::Table;
 use super::superseded::SupersededVersion;
-use super::{KeyBounds, internal_end, internal_key};
+use super::{KeyBounds, Span, internal_end, internal_key};
 
 /// What created a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub struct TableProperties {
     /// Commit timestamp of the newest record that the table was made from.
     pub newest: CommitTs,
     /// Earliest and latest expiry in microseconds of commit time, or zero if no entry expires.
-    pub(crate) expiry: (u64, u64),
+    pub(crate) expiry: Span<u64>,
     /// Highest superseding LSN of a history table; zero for other tables.
     pub superseded: Lsn,
     /// The parts of the file, in order.

@@ -61,6 +61,7 @@ pub use budget::{NotInMemory, Overrun, ReadBudget, from_memory, within_steps};
 pub(crate) use decoders::decoders;
 pub use extents::{Extents, extents_for_prefix};
 pub use large_reads::LargeReads;
+pub(crate) use sample::KeySample;
 pub(crate) use tally::GetCounts;
 pub use transaction_reads::Prefetch;
 pub use verify::verify_table;
@@ -124,6 +125,13 @@ impl KeyBounds {
         let (low, high) = if reverse { (&*self.low, to) } else { (to, &*self.high) };
         (!to.is_empty() && below_end(low, high)).then(|| Self::new(low.to_vec(), high.to_vec()))
     }
+}
+
+/// The lowest and the highest of some values. Unlike a range, it includes both.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Span<T> {
+    pub(crate) first: T,
+    pub(crate) last: T,
 }
 
 /// Size of a line in the processor's cache, in bytes.

@@ -13,7 +13,7 @@ use crate::codec::{Cursor, Malformed};
 use crate::error::{Error, Result};
 use crate::fault::{Bug, planted};
 use crate::fs::{File, Fs, OpenMode};
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::{CommitTs, Lsn, TimedLsn};
 use crate::suspects::SuspectFiles;
 
 use super::block::Block;
@@ -318,26 +318,26 @@ impl Table {
     }
 
     /// Returns the last pair of the times section whose LSN is at or below `lsn`.
-    pub(crate) fn time_at(&self, lsn: Lsn) -> Result<Option<(Lsn, CommitTs)>> {
+    pub(crate) fn time_at(&self, lsn: Lsn) -> Result<Option<TimedLsn>> {
         let first = self.properties.first_time;
         let last = self.properties.last_time;
-        if self.properties.times.len == 0 || lsn < first.0 {
+        if self.properties.times.len == 0 || lsn < first.lsn {
             return Ok(None);
         }
-        if lsn >= last.0 {
+        if lsn >= last.lsn {
             return Ok(Some(last));
         }
         Ok(self.cached_times()?.last_where(|l, _| l <= lsn))
     }
 
     /// Returns the last pair of the times section whose timestamp is at or below `ts`.
-    pub(crate) fn lsn_at(&self, ts: CommitTs) -> Result<Option<(Lsn, CommitTs)>> {
+    pub(crate) fn lsn_at(&self, ts: CommitTs) -> Result<Option<TimedLsn>> {
         let first = self.properties.first_time;
         let last = self.properties.last_time;
-        if self.properties.times.len == 0 || ts < first.1 {
+        if self.properties.times.len == 0 || ts < first.ts {
             return Ok(None);
         }
-        if ts >= last.1 {
+        if ts >= last.ts {
             return Ok(Some(last));
         }
         Ok(self.cached_times()?.last_where(|_, t| t <= ts))

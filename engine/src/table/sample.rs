@@ -11,6 +11,14 @@ use super::meta_cache::MetaBlockRef;
 use super::reader::Table;
 use super::{EntryRef, KeyBounds};
 
+/// A key that separates two blocks of a table, and need not exist in it. Samples are ordered by their keys.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct KeySample {
+    pub(crate) key: Vec<u8>,
+    /// Approximate size of the data between the table's previous sample and this one.
+    pub(crate) bytes: u64,
+}
+
 /// The data blocks of a table, by their numbers.
 pub(crate) struct DataBlocks<'a> {
     table: &'a Table,
@@ -59,17 +67,16 @@ impl Table {
         Ok(DataBlocks { table: self, index: self.index()? })
     }
 
-    /// Returns up to `count` keys in ascending order, each with the approximate bytes of data between the previous key
-    /// and it. The keys separate blocks and need not exist in the table.
+    /// Returns up to `count` keys in ascending order.
     ///
     /// # Errors
     /// `Corruption` of the index, or `Io`.
-    pub(crate) fn sample_keys(&self, count: usize) -> Result<Vec<(Vec<u8>, u64)>> {
+    pub(crate) fn sample_keys(&self, count: usize) -> Result<Vec<KeySample>> {
         let index = self.index_for(CachePolicy::Bypass)?;
         let blocks = index.len();
         let count = count.min(index.len());
         let share = self.bytes.checked_div(count as u64).unwrap_or_default();
-        Ok((1..=count).map(|n| (index.separator(n * blocks / count - 1), share)).collect())
+        Ok((1..=count).map(|n| KeySample { key: index.separator(n * blocks / count - 1), bytes: share }).collect())
     }
 
     /// Reads up to `count` blocks at equal distances, and calls `visit` with their entries in ascending order.

@@ -20,7 +20,7 @@ use crate::fs::Fs;
 use crate::fs::os::OsFs;
 use crate::fs::sim::{FaultKind, OpClass, SimFs};
 use crate::limits::Options;
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::{CommitTs, Lsn, TimedLsn};
 use crate::value::Value;
 
 const ID: u128 = 0xfeed_0001;
@@ -136,8 +136,8 @@ fn entries_times_and_ranges_can_be_read() {
             assert_eq!(owned(get(&table, &key, Lsn(lsn)).unwrap()), want, "key {k} at {lsn}");
         }
     }
-    assert_eq!(table.time_at(Lsn(123)).unwrap(), Some((Lsn(123), CommitTs(1230))));
-    assert_eq!(table.lsn_at(CommitTs(1239)).unwrap(), Some((Lsn(123), CommitTs(1230))));
+    assert_eq!(table.time_at(Lsn(123)).unwrap(), Some(TimedLsn { lsn: Lsn(123), ts: CommitTs(1230) }));
+    assert_eq!(table.lsn_at(CommitTs(1239)).unwrap(), Some(TimedLsn { lsn: Lsn(123), ts: CommitTs(1230) }));
     assert_eq!(table.lsn_at(CommitTs(9)).unwrap(), None);
     assert_eq!(table.ranges().len(), 1);
 }

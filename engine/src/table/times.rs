@@ -4,7 +4,7 @@
 //! from, even of those without entries. Compaction drops pairs below the history floor.
 
 use crate::codec::{Cursor, Malformed, put_varint};
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::{CommitTs, Lsn, TimedLsn};
 
 /// A search decodes at most this many pairs.
 const PAIRS_PER_INDEX_ENTRY: u64 = 128;
@@ -13,33 +13,40 @@ const PAIRS_PER_INDEX_ENTRY: u64 = 128;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CommitTimestamps {
     bytes: Vec<u8>,
-    first: Option<(Lsn, CommitTs)>,
-    last: Option<(Lsn, CommitTs)>,
+    first: Option<TimedLsn>,
+    last: Option<TimedLsn>,
     count: u64,
-    /// Some of the pairs, each with the offset of the next one in `bytes`. It is only in memory.
-    index: Vec<((Lsn, CommitTs), usize)>,
+    /// Some of the pairs, at which a search can start to decode. It is only in memory.
+    index: Vec<IndexEntry>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct IndexEntry {
+    pair: TimedLsn,
+    /// Offset of the next pair in the encoded bytes.
+    end: usize,
 }
 
 impl CommitTimestamps {
     /// Appends a pair. Its LSN must be higher than the last one.
     pub(crate) fn push(&mut self, lsn: Lsn, ts: CommitTs) -> Result<(), Malformed> {
-        let (prev_lsn, prev_ts) = self.last.unwrap_or_default();
+        let previous = self.last.unwrap_or_default();
         let out_of_order = Malformed("commit times are not sorted");
-        let lsn_step = lsn.0.checked_sub(prev_lsn.0).filter(|s| *s > 0).ok_or(out_of_order)?;
-        let ts_step = ts.0.checked_sub(prev_ts.0).ok_or(out_of_order)?;
+        let lsn_step = lsn.0.checked_sub(previous.lsn.0).filter(|s| *s > 0).ok_or(out_of_order)?;
+        let ts_step = ts.0.checked_sub(previous.ts.0).ok_or(out_of_order)?;
         put_varint(&mut self.bytes, lsn_step);
         put_varint(&mut self.bytes, ts_step);
-        self.count_pair((lsn, ts), self.bytes.len());
+        self.count_pair(TimedLsn { lsn, ts }, self.bytes.len());
         Ok(())
     }
 
     /// Notes the next pair, which ends at this offset.
-    fn count_pair(&mut self, pair: (Lsn, CommitTs), end: usize) {
+    fn count_pair(&mut self, pair: TimedLsn, end: usize) {
         self.first.get_or_insert(pair);
         self.last = Some(pair);
         self.count += 1;
         if self.count.is_multiple_of(PAIRS_PER_INDEX_ENTRY) {
-            self.index.push((pair, end));
+            self.index.push(IndexEntry { pair, end });
         }
     }
 
@@ -48,11 +55,11 @@ impl CommitTimestamps {
         self.bytes.len() + size_of_val(self.index.as_slice())
     }
 
-    pub(crate) const fn first(&self) -> Option<(Lsn, CommitTs)> {
+    pub(crate) const fn first(&self) -> Option<TimedLsn> {
         self.first
     }
 
-    pub(crate) const fn last(&self) -> Option<(Lsn, CommitTs)> {
+    pub(crate) const fn last(&self) -> Option<TimedLsn> {
         self.last
     }
 
@@ -76,12 +83,12 @@ impl CommitTimestamps {
         Ok(Self { bytes, ..times })
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (Lsn, CommitTs)> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = TimedLsn> + '_ {
         self.iter_after(None, 0)
     }
 
     /// Iterates over the pairs after `last`, which ends at this offset.
-    fn iter_after(&self, mut last: Option<(Lsn, CommitTs)>, offset: usize) -> impl Iterator<Item = (Lsn, CommitTs)> {
+    fn iter_after(&self, mut last: Option<TimedLsn>, offset: usize) -> impl Iterator<Item = TimedLsn> {
         let mut c = Cursor::new(self.bytes.get(offset..).unwrap_or_default());
         std::iter::from_fn(move || {
             if c.is_empty() {
@@ -94,15 +101,17 @@ impl CommitTimestamps {
     }
 
     /// Returns the last pair for which `holds` is true. It must be true up to some pair and false for all later ones.
-    pub(crate) fn last_where(&self, holds: impl Fn(Lsn, CommitTs) -> bool) -> Option<(Lsn, CommitTs)> {
-        let entries = self.index.partition_point(|((l, t), _)| holds(*l, *t));
-        let (start, offset) = entries.checked_sub(1).and_then(|n| self.index.get(n)).copied().unzip();
-        self.iter_after(start, offset.unwrap_or(0)).take_while(|(l, t)| holds(*l, *t)).last().or(start)
+    pub(crate) fn last_where(&self, holds: impl Fn(Lsn, CommitTs) -> bool) -> Option<TimedLsn> {
+        let holding = self.index.partition_point(|entry| holds(entry.pair.lsn, entry.pair.ts));
+        let indexed = holding.checked_sub(1).and_then(|n| self.index.get(n));
+        let start = indexed.map(|entry| entry.pair);
+        let following = self.iter_after(start, indexed.map_or(0, |entry| entry.end));
+        following.take_while(|pair| holds(pair.lsn, pair.ts)).last().or(start)
     }
 }
 
-fn step(c: &mut Cursor<'_>, last: Option<(Lsn, CommitTs)>) -> Result<(Lsn, CommitTs), Malformed> {
-    let (lsn, ts) = last.unwrap_or_default();
+fn step(c: &mut Cursor<'_>, last: Option<TimedLsn>) -> Result<TimedLsn, Malformed> {
+    let TimedLsn { lsn, ts } = last.unwrap_or_default();
     let over = Malformed("commit time or LSN too large");
     let lsn_step = c.varint()?;
     if lsn_step == 0 {
@@ -110,7 +119,7 @@ fn step(c: &mut Cursor<'_>, last: Option<(Lsn, CommitTs)>) -> Result<(Lsn, Commi
     }
     let next_lsn = lsn.0.checked_add(lsn_step).ok_or(over)?;
     let next_ts = ts.0.checked_add(c.varint()?).ok_or(over)?;
-    Ok((Lsn(next_lsn), CommitTs(next_ts)))
+    Ok(TimedLsn { lsn: Lsn(next_lsn), ts: CommitTs(next_ts) })
 }
 
 #[cfg(test)]
@@ -129,15 +138,15 @@ mod tests {
         let back = CommitTimestamps::decode(t.as_bytes().to_vec()).unwrap();
         assert_eq!(back, t);
         assert_eq!(back.iter().count(), 49);
-        assert_eq!(back.last_where(|l, _| l <= Lsn(7)), Some((Lsn(6), CommitTs(1_000_021))));
+        assert_eq!(back.last_where(|l, _| l <= Lsn(7)), Some(TimedLsn { lsn: Lsn(6), ts: CommitTs(1_000_021) }));
         assert_eq!(back.last_where(|l, _| l <= Lsn(1)), None);
     }
 
     #[test]
     fn a_search_decodes_few_of_many_pairs() {
-        let pair = |n: u64| (Lsn(n * 2), CommitTs(n / 300));
+        let pair = |n: u64| TimedLsn { lsn: Lsn(n * 2), ts: CommitTs(n / 300) };
         let mut pushed = CommitTimestamps::default();
-        (1..=100_000).map(pair).for_each(|(lsn, ts)| pushed.push(lsn, ts).unwrap());
+        (1..=100_000).map(pair).for_each(|TimedLsn { lsn, ts }| pushed.push(lsn, ts).unwrap());
         let times = CommitTimestamps::decode(pushed.as_bytes().to_vec()).unwrap();
         assert_eq!(times, pushed);
         for n in (1..600).chain(99_400..=100_000) {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::KeyRange;
 use crate::batch::Keyspace;
 use crate::error::Result;
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::{CommitTs, Lsn, TimedLsn};
 use crate::table::{KeyBounds, internal_end, internal_key, successor};
 
 use super::merge_cursor::MergeCursor;
@@ -33,8 +33,9 @@ pub struct Changes {
     merge: MergeCursor,
     version: Arc<TreeVersion>,
     lsn: Lsn,
-    /// The last key, and the LSN of the version that was found last.
-    newer: (Vec<u8>, Lsn),
+    /// The key and the LSN of the version that was found last.
+    last_key: Vec<u8>,
+    last_lsn: Lsn,
     /// The put before a delete that was returned last.
     next: Option<KeyChange>,
     /// Whether the older changes of the last key are left out.
@@ -56,7 +57,8 @@ impl View {
             merge,
             version,
             lsn: self.lsn(),
-            newer: Default::default(),
+            last_key: Vec::new(),
+            last_lsn: Lsn::ZERO,
             next: None,
             skips_key: false,
             ended: false,
@@ -66,7 +68,8 @@ impl View {
     /// Returns the oldest position whose data can be read.
     #[must_use]
     pub fn history_floor(&self) -> (Lsn, CommitTs) {
-        self.version().floor
+        let floor = self.version().floor;
+        (floor.lsn, floor.ts)
     }
 
     /// Sets the commit timestamps of records. Those of records below [`View::history_floor`] may not be known anymore.
@@ -74,13 +77,13 @@ impl View {
     /// # Errors
     /// `Corruption` or `Io` if a table cannot be read.
     pub fn find_times(&self, times: &mut BTreeMap<Lsn, Option<CommitTs>>) -> Result<()> {
-        let exactly = |lsn: Lsn, found: Option<(Lsn, CommitTs)>| found.filter(|(at, _)| *at == lsn).map(|(_, ts)| ts);
+        let exactly = |lsn: Lsn, found: Option<TimedLsn>| found.filter(|found| found.lsn == lsn).map(|found| found.ts);
         for (lsn, time) in times.iter_mut() {
             *time = self.version().memtables().find_map(|m| exactly(*lsn, m.time_at(*lsn))).or(*time);
         }
         for table in self.version().all_tables() {
-            let first = table.properties().first_time.0;
-            let last = table.properties().last_time.0;
+            let first = table.properties().first_time.lsn;
+            let last = table.properties().last_time.lsn;
             let mut within = times.range_mut(first..).take_while(|(lsn, _)| **lsn <= last).peekable();
             if within.peek().is_some() {
                 let stored = table.cached_times()?;
@@ -101,8 +104,8 @@ impl Changes {
     fn advance(&mut self) -> Result<bool> {
         let mut has_entry = self.merge.advance()?;
         if std::mem::take(&mut self.skips_key) {
-            while self.merge.entry().is_some_and(|entry| entry.key == self.newer.0) {
-                has_entry = self.merge.advance_source_to(&successor(&self.newer.0))?;
+            while self.merge.entry().is_some_and(|entry| entry.key == self.last_key) {
+                has_entry = self.merge.advance_source_to(&successor(&self.last_key))?;
             }
         }
         Ok(has_entry)
@@ -115,18 +118,18 @@ impl Changes {
         while self.advance()? {
             let superseded = self.merge.superseded();
             let Some(entry) = self.merge.entry() else { break };
-            let newer = (entry.key == self.newer.0).then_some(self.newer.1);
+            let newer = (entry.key == self.last_key).then_some(self.last_lsn);
             if entry.lsn > self.lsn || newer == Some(entry.lsn) {
                 continue;
             }
-            self.newer.0.clear();
-            self.newer.0.extend_from_slice(entry.key);
-            self.newer.1 = entry.lsn;
+            self.last_key.clear();
+            self.last_key.extend_from_slice(entry.key);
+            self.last_lsn = entry.lsn;
             let key = entry.key.get(1..).unwrap_or_default().to_vec();
             let change = KeyChange { key, lsn: entry.lsn, envelope: entry.value.map(<[u8]>::to_vec) };
             // A put without a newer version may have ended by a range delete, or by a delete that was dropped.
             let before = newer.unwrap_or(Lsn(self.lsn.0.saturating_add(1)));
-            let ended = [superseded, self.version.first_covering(&self.newer.0, entry.lsn, self.lsn)];
+            let ended = [superseded, self.version.first_covering(&self.last_key, entry.lsn, self.lsn)];
             let ended = ended.into_iter().flatten().min().filter(|ended| change.envelope.is_some() && *ended < before);
             let Some(lsn) = ended else { return Ok(Some(change)) };
             let delete = KeyChange { key: change.key.clone(), lsn, envelope: None };

@@ -9,7 +9,7 @@ use super::manifest::{
 use super::manifest_file::{manifest_name, parse_manifest_name, state_bytes};
 use crate::codec::Cursor;
 use crate::decoder::Decoder;
-use crate::lsn::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
+use crate::lsn::{Chain, ClusterId, CommitTs, Epoch, HistoryFloor, Lsn, Position, TimelineId};
 use crate::record::TimelineStart;
 use crate::table::TableFile;
 
@@ -74,7 +74,7 @@ fn some_edits() -> Vec<Edit> {
             events: vec![TimelineEvent::Epoch(EpochStart { epoch, lsn, ts }), TimelineEvent::Timeline(timeline)],
             ..Edit::default()
         },
-        Edit { removed: vec![1], added: vec![table(3, 6)], floor: Some((lsn, ts)), ..Edit::default() },
+        Edit { removed: vec![1], added: vec![table(3, 6)], floor: Some(HistoryFloor { lsn, ts }), ..Edit::default() },
     ]
 }
 

@@ -8,13 +8,15 @@ use std::sync::Arc;
 use super::manifest::{HISTORY, ManifestState, whole_state};
 use super::manifest_file::Manifest;
 use super::stop::StopState;
+use super::version::TreeVersion;
 use super::{Tree, View, manifest_dir, tables_dir};
 use crate::batch::Keyspace;
 use crate::env::Env;
 use crate::error::{Error, Result};
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::{CommitTs, HistoryFloor, Lsn};
 use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
+use crate::table::reader::Table;
 use crate::table::{KeyBounds, internal_key, internal_prefix_end};
 
 /// Maximum number of tables that are sampled at once. Their filters must fit into memory.
@@ -30,11 +32,16 @@ pub(crate) fn install_excerpt(env: &Env, dir: &Path, manifest: Option<&[u8]>, ta
     let mut state: ManifestState = manifest.map(whole_state).transpose()?.unwrap_or_default();
     state.tables.retain(|id| tables.contains(&id));
     // Below this floor, flushes and rewrites drop every version but the newest.
-    state.floor = (Lsn::MAX, CommitTs(0));
+    state.floor = HistoryFloor { lsn: Lsn::MAX, ts: CommitTs(0) };
     for dir in [tables_dir(dir), manifest_dir(dir)] {
         env.fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
     }
     Manifest::create(&env.fs, &manifest_dir(dir), state, &StopState::new(Arc::clone(&env.fatal))).map(drop)
+}
+
+/// Iterates over the tables with records after an LSN, newest first.
+fn flushed_after(version: &TreeVersion, lsn: Lsn) -> impl Iterator<Item = &Arc<Table>> {
+    version.tables().filter(move |table| table.properties().max_lsn > lsn)
 }
 
 impl Tree {
@@ -52,22 +59,19 @@ impl Tree {
         Ok(())
     }
 
-    /// Returns the IDs and sizes of the tables with records after an LSN, newest first.
-    fn flushed_after(&self, lsn: Lsn) -> Vec<(u128, u64)> {
-        self.version().tables().filter(|t| t.properties().max_lsn > lsn).map(|t| (t.id(), t.bytes())).collect()
-    }
-
     /// Returns the size of the tables with records after an LSN.
     pub(crate) fn bytes_after(&self, lsn: Lsn) -> u64 {
-        self.flushed_after(lsn).iter().map(|(_, bytes)| bytes).sum()
+        flushed_after(&self.version(), lsn).map(|table| table.bytes()).sum()
     }
 
     /// Rewrites the tables with records after an LSN if later records have replaced most of their data.
     pub(crate) fn shrink_after(&self, lsn: Lsn) -> Result<()> {
-        for (id, bytes) in self.flushed_after(lsn).into_iter().take(SAMPLED_MAX) {
+        // A handle would keep the file of a table after its rewrite, so collect only the IDs.
+        let ids: Vec<u128> = flushed_after(&self.version(), lsn).take(SAMPLED_MAX).map(|table| table.id()).collect();
+        for id in ids {
             let version = self.version();
             let Some(table) = version.tables().find(|t| t.id() == id) else { continue };
-            if self.useless_bytes(&version, table, version.floor)? > bytes / 2 {
+            if self.useless_bytes(&version, table, version.floor)? > table.bytes() / 2 {
                 self.rewrite_at_once(&version, id)?;
             }
         }

@@ -50,7 +50,7 @@ impl From<&ManifestState> for TreeState {
     fn from(s: &ManifestState) -> Self {
         Self {
             flushed: s.flushed,
-            floor: s.floor,
+            floor: (s.floor.lsn, s.floor.ts),
             epochs: s.epochs.iter().map(|e| (e.epoch, e.lsn, e.ts)).collect(),
             timeline: s.timeline,
             tables: s.tables.iter().map(PlacedTable::from).collect(),
@@ -89,7 +89,7 @@ impl ManifestEdit {
             flushed: edit.flushed,
             epochs: Vec::new(),
             timeline: None,
-            floor: edit.floor,
+            floor: edit.floor.map(|floor| (floor.lsn, floor.ts)),
         };
         for event in &edit.events {
             match event {

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
 
 use crate::codec::{Cursor, Malformed, put_slice, put_varint};
 use crate::error::{Error, Result};
-use crate::lsn::{Chain, CommitTs, Epoch, Lsn, Position};
+use crate::lsn::{Chain, CommitTs, Epoch, HistoryFloor, Lsn, Position};
 use crate::record::TimelineStart;
 use crate::table::TableFile;
 
@@ -115,7 +115,7 @@ pub(crate) struct ManifestState {
     pub(crate) flushed: Position,
     pub(crate) epochs: Vec<EpochStart>,
     pub(crate) timeline: Option<TimelineStart>,
-    pub(crate) floor: (Lsn, CommitTs),
+    pub(crate) floor: HistoryFloor,
 }
 
 /// A change to the manifest state.
@@ -125,7 +125,7 @@ pub(crate) struct Edit {
     pub(crate) added: Vec<LeveledTable>,
     pub(crate) flushed: Option<Position>,
     pub(crate) events: Vec<TimelineEvent>,
-    pub(crate) floor: Option<(Lsn, CommitTs)>,
+    pub(crate) floor: Option<HistoryFloor>,
 }
 
 impl ManifestState {
@@ -145,7 +145,7 @@ impl ManifestState {
             }
         }
         if let Some(floor) = edit.floor {
-            if floor.0 < self.floor.0 {
+            if floor.lsn < self.floor.lsn {
                 return Err(Malformed("the history floor decreases"));
             }
             self.floor = floor;
@@ -198,7 +198,7 @@ impl Edit {
                 }
             }
         }
-        if let Some((lsn, ts)) = self.floor {
+        if let Some(HistoryFloor { lsn, ts }) = self.floor {
             out.push(TAG_FLOOR);
             [lsn.0, ts.0].into_iter().for_each(|n| put_varint(&mut out, n));
         }
@@ -225,7 +225,7 @@ impl Edit {
                     out.events.push(TimelineEvent::Epoch(EpochStart { epoch, lsn, ts }));
                 }
                 TAG_TIMELINE => out.events.push(TimelineEvent::Timeline(TimelineStart::decode(c.slice(64)?)?)),
-                TAG_FLOOR => out.floor = Some((Lsn(c.varint()?), CommitTs(c.varint()?))),
+                TAG_FLOOR => out.floor = Some(HistoryFloor { lsn: Lsn(c.varint()?), ts: CommitTs(c.varint()?) }),
                 _ => return Err(Malformed("unknown manifest field")),
             }
         }
@@ -412,6 +412,6 @@ pub fn manifest_tables(bytes: &[u8]) -> Result<ManifestSummary> {
         tables: s.tables.iter().map(|t| t.file).collect(),
         epoch_history: s.epochs.iter().map(|e| (e.epoch, e.lsn)).collect(),
         timeline: s.timeline,
-        history_floor: s.floor.0,
+        history_floor: s.floor.lsn,
     })
 }

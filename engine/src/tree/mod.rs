@@ -18,7 +18,7 @@ use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::exec::Wake;
 use crate::limits::{Options, TIMELINE_LSN_JUMP};
-use crate::lsn::{CommitTs, Epoch, Lsn, Position};
+use crate::lsn::{CommitTs, Epoch, HistoryFloor, Lsn, Position, TimedLsn};
 use crate::open_files::FileWait;
 use crate::record::{Record, RecordError, TimelineStart};
 use crate::space::SpaceBudget;
@@ -86,14 +86,14 @@ pub use view::{Entry, Found, View};
 use compaction::{CompactionState, Sweeper};
 use damage::DamagedTables;
 use expiry_filter::ExpiryFilter;
-use manifest::{EpochStart, HISTORY, LeveledTable, ManifestState, TimelineEvent};
+use manifest::{EpochStart, HISTORY, LAST_LEVEL, LeveledTable, ManifestState, TimelineEvent};
 use manifest_file::Manifest;
 use memtable::{ChunkPool, Memtable, RecordChanges};
 use pressure::WritePressure;
-use published::PublishedState;
+use published::{PublishedState, ReadState};
 use stats::TreeCounters;
 use stop::StopState;
-use version::TreeVersion;
+use version::{TableInLevel, TreeVersion};
 
 #[derive(Debug)]
 struct Applier {
@@ -194,7 +194,8 @@ impl Tree {
             env.fs.create_dir_all(&d).map_err(|e| Error::io("create", &d, e))?;
         }
         env.fs.sync_dir(dir).map_err(|e| stop.fatal("sync", dir, &e))?;
-        let state = ManifestState { flushed: base, floor: (base.lsn, base.ts), ..ManifestState::default() };
+        let state =
+            ManifestState { flushed: base, floor: HistoryFloor::at(base.timed_lsn()), ..ManifestState::default() };
         let manifest = Manifest::create(&env.fs, &manifest_dir(dir), state, &stop)?;
         let tree = Self::with(env, dir, options, manifest, stop)?;
         tree.tidy()?;
@@ -248,7 +249,7 @@ impl Tree {
         let tables = open_tables(&env, &tables_dir, &cache, &removal, &suspects, state);
         version.change_tables(&[], &tables.map_err(|e| manifest.explain(e))?);
         let applier = Applier { epochs: state.epochs.clone(), timeline: state.timeline };
-        let sweeper = Sweeper::new(state.floor.0);
+        let sweeper = Sweeper::new(state.floor.lsn);
         let published = PublishedState::new(version, state.flushed);
         let tree = Self {
             env,
@@ -438,7 +439,7 @@ impl Tree {
     /// Returns the lowest LSN that [`Tree::view_at`] accepts.
     #[must_use]
     pub fn history_floor(&self) -> Lsn {
-        self.version().floor.0
+        self.version().floor.lsn
     }
 
     /// Returns the first LSN of each epoch, in ascending order.
@@ -471,8 +472,8 @@ impl Tree {
     /// Returns a view of the newest data.
     #[must_use]
     pub fn view(&self) -> View {
-        let (version, lsn, ts) = self.published.now();
-        View::new(Guard::into_inner(version), lsn, ts)
+        let ReadState { version, applied } = self.published.now();
+        View::new(Guard::into_inner(version), applied.lsn, applied.ts)
     }
 
     /// Reads the newest version of a key, and calls `read` with its LSN and envelope if it has a value. This is cheaper
@@ -486,8 +487,8 @@ impl Tree {
         key: &[u8],
         read: impl FnOnce(Lsn, &[u8]) -> R,
     ) -> Result<Option<R>> {
-        let (version, lsn, ts) = self.published.now();
-        view::look_up(&version, lsn, &ExpiryFilter::at(ts), keyspace, key, read)
+        let ReadState { version, applied } = self.published.now();
+        view::look_up(&version, applied.lsn, &ExpiryFilter::at(applied.ts), keyspace, key, read)
     }
 
     /// Returns a view of the data at an older LSN, or of the newest data for `Lsn::MAX`. Expiry is evaluated as of that
@@ -496,11 +497,11 @@ impl Tree {
     /// # Errors
     /// `HistoryGone` below the history floor, `NotApplied` above the last added record, `Corruption`, `Io`.
     pub fn view_at(&self, lsn: Lsn) -> Result<View> {
-        let (version, applied, ts) = self.published.now();
-        if lsn == Lsn::MAX || lsn == applied {
-            return Ok(View::new(Guard::into_inner(version), applied, ts));
+        let ReadState { version, applied } = self.published.now();
+        if lsn == Lsn::MAX || lsn == applied.lsn {
+            return Ok(View::new(Guard::into_inner(version), applied.lsn, applied.ts));
         }
-        check_readable(lsn, version.floor.0, applied)?;
+        check_readable(lsn, version.floor.lsn, applied.lsn)?;
         let ts = version.time_at(lsn)?;
         Ok(View::new(Guard::into_inner(version), lsn, ts))
     }
@@ -511,8 +512,8 @@ impl Tree {
     /// # Errors
     /// `HistoryGone` below the history floor, `NotApplied` above the last added record.
     pub fn view_with_expired(&self, lsn: Lsn) -> Result<View> {
-        let (version, applied, _) = self.published.now();
-        check_readable(lsn, version.floor.0, applied)?;
+        let ReadState { version, applied } = self.published.now();
+        check_readable(lsn, version.floor.lsn, applied.lsn)?;
         Ok(View::new(Guard::into_inner(version), lsn, CommitTs(0)))
     }
 
@@ -522,16 +523,20 @@ impl Tree {
     /// # Errors
     /// `HistoryGone` before the history floor, `Corruption`, `Io`.
     pub fn view_at_time(&self, time: CommitTs) -> Result<View> {
-        let (version, applied, ts) = self.published.now();
-        if time >= ts {
-            return Ok(View::new(Guard::into_inner(version), applied, ts));
+        let ReadState { version, applied } = self.published.now();
+        if time >= applied.ts {
+            return Ok(View::new(Guard::into_inner(version), applied.lsn, applied.ts));
         }
-        if time < version.floor.1 {
+        if time < version.floor.ts {
             // The floor itself is readable, so this time requires an LSN below it.
-            return Err(Error::HistoryGone { asked: version.floor.0.prev(), floor: version.floor.0 });
+            return Err(Error::HistoryGone { asked: version.floor.lsn.prev(), floor: version.floor.lsn });
         }
-        let (lsn, ts) = version.lsn_at(time)?;
+        let TimedLsn { lsn, ts } = version.lsn_at(time)?;
         Ok(View::new(Guard::into_inner(version), lsn, ts))
+    }
+
+    pub(crate) const fn options(&self) -> &Options {
+        &self.options
     }
 
     pub(crate) fn tables_dir(&self) -> &Path {
@@ -582,6 +587,12 @@ impl Tree {
         u128::from(env.rng.next_u64()) << 64 | u128::from(env.rng.next_u64())
     }
 
+    /// Opens a table that a flush or a merge has written.
+    fn open_output(&self, output: &LeveledTable) -> Result<TableInLevel> {
+        let table = self.open_table(output, &self.table_path(output.file.id), output.level == LAST_LEVEL)?;
+        Ok(TableInLevel { level: output.level, table })
+    }
+
     /// Opens a new table, or a new file of an existing one, at `path`. `bottom` is true for the deepest level.
     fn open_table(&self, placed: &LeveledTable, path: &Path, bottom: bool) -> Result<Arc<Table>> {
         let id = placed.file.id;
@@ -598,7 +609,7 @@ impl Tree {
     }
 }
 
-/// Opens the tables that the manifest names. Returns each with its level.
+/// Opens the tables that the manifest names.
 fn open_tables(
     env: &Env,
     dir: &Path,
@@ -606,7 +617,7 @@ fn open_tables(
     removal: &Arc<FileRemovalPermit>,
     suspects: &SuspectFiles,
     state: &ManifestState,
-) -> Result<Vec<(u8, Arc<Table>)>> {
+) -> Result<Vec<TableInLevel>> {
     let deepest = state.tables.iter().map(|p| p.level).filter(|l| *l < HISTORY).max().unwrap_or_default();
     let mut tables = Vec::new();
     for LeveledTable { level, file } in state.tables.iter() {
@@ -619,7 +630,7 @@ fn open_tables(
         if bottom {
             table.mark_bottom();
         }
-        tables.push((*level, Arc::new(table)));
+        tables.push(TableInLevel { level: *level, table: Arc::new(table) });
     }
     Ok(tables)
 }

@@ -4,15 +4,16 @@ use std::sync::Arc;
 
 use crate::codec::Malformed;
 use crate::limits::Options;
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::{CommitTs, Lsn, TimedLsn};
 use crate::record::Record;
 
 use super::Tree;
 use super::memtable::{ChunkPool, Memtable, RecordChanges};
+use super::published::ReadState;
 use super::view::View;
 
 /// The memory that is kept for the next records, as a fraction of the memory limit, and at most in bytes.
-const POOL_PART: u64 = 64;
+const POOL_DIVISOR: u64 = 64;
 const POOL_BYTES_MAX: u64 = 4 << 20;
 
 /// Consecutive records that are not applied yet, in memtables of their own.
@@ -27,7 +28,7 @@ pub(crate) struct UnappliedRecords {
 impl UnappliedRecords {
     /// Creates the chunk pool that all unapplied records of a tree share.
     pub(super) fn pool(options: &Options) -> ChunkPool {
-        Memtable::pool((options.memory_limit / POOL_PART).min(POOL_BYTES_MAX) as usize)
+        Memtable::pool((options.memory_limit / POOL_DIVISOR).min(POOL_BYTES_MAX) as usize)
     }
 
     /// The LSN of the last added record, or else the applied LSN at creation.
@@ -70,7 +71,7 @@ impl Tree {
     /// Returns a view of the applied records and the `pending` ones, for a read at the time `now`. Both can contain the
     /// same records, but none may be missing between them.
     pub(crate) fn view_with(&self, pending: Option<&UnappliedRecords>, now: CommitTs) -> View {
-        let (version, applied, _) = self.published.now();
+        let ReadState { version, applied: TimedLsn { lsn: applied, .. } } = self.published.now();
         match pending.filter(|p| p.last > applied) {
             Some(pending) => View::new(Arc::new(version.below(&pending.memtables, pending.last)), pending.last, now),
             None => View::new(arc_swap::Guard::into_inner(version), applied, now),

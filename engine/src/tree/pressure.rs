@@ -1,6 +1,6 @@
 //! Measures how far flush and compaction are behind, to slow down writers accordingly.
 //!
-//! The measures depend on sizes that change little when a job starts or ends, so that the speed of writers changes
+//! The measures depend on sizes that change little when a merge starts or ends, so that the speed of writers changes
 //! gradually.
 
 use std::sync::Mutex;

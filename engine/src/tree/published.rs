@@ -10,21 +10,35 @@ use arc_swap::{ArcSwap, Guard};
 
 use super::lock;
 use super::version::TreeVersion;
-use crate::lsn::{CommitTs, Lsn, Position};
+use crate::lsn::{CommitTs, Lsn, Position, TimedLsn};
 
 #[derive(Debug)]
 pub(super) struct PublishedState {
     version: ArcSwap<TreeVersion>,
     /// Held while the version is replaced, so that no change is lost.
     changing: Mutex<()>,
-    /// Replaced versions that readers may still use, with the time of their replacement, oldest first.
-    replaced: Mutex<Vec<(Duration, Weak<TreeVersion>)>>,
+    /// Replaced versions that readers may still use, oldest first.
+    replaced: Mutex<Vec<Replaced<Weak<TreeVersion>>>>,
     applied: Mutex<Position>,
     /// LSN and timestamp of `applied`, for reads without a lock. A reader checks that `stamp` is even and did not
     /// change meanwhile.
     stamp: AtomicU64,
     lsn: AtomicU64,
     ts: AtomicU64,
+}
+
+/// A version of the tree, and the newest record to read in it.
+pub(super) struct ReadState {
+    pub(super) version: Guard<Arc<TreeVersion>>,
+    pub(super) applied: TimedLsn,
+}
+
+/// A version that is no longer the current one.
+#[derive(Debug)]
+pub(super) struct Replaced<V = Arc<TreeVersion>> {
+    /// When it was replaced, in monotonic time.
+    pub(super) at: Duration,
+    pub(super) version: V,
 }
 
 impl PublishedState {
@@ -56,28 +70,27 @@ impl PublishedState {
         *lock(&self.applied)
     }
 
-    fn applied_lsn(&self) -> (Lsn, CommitTs) {
+    fn applied_lsn(&self) -> TimedLsn {
         let before = self.stamp.load(Ordering::Acquire);
         let lsn = self.lsn.load(Ordering::Relaxed);
         let ts = self.ts.load(Ordering::Relaxed);
         fence(Ordering::Acquire);
         if before.is_multiple_of(2) && self.stamp.load(Ordering::Relaxed) == before {
-            return (Lsn(lsn), CommitTs(ts));
+            return TimedLsn { lsn: Lsn(lsn), ts: CommitTs(ts) };
         }
-        let applied = self.applied();
-        (applied.lsn, applied.ts)
+        self.applied().timed_lsn()
     }
 
-    /// Returns a version, and the LSN and timestamp of the newest record to read in it.
+    /// Returns what a read of the newest data needs.
     ///
     /// The LSN is read first, so the version always contains all records up to it. Only the history floor of a newer
     /// version can be above that LSN.
-    pub(super) fn now(&self) -> (Guard<Arc<TreeVersion>>, Lsn, CommitTs) {
+    pub(super) fn now(&self) -> ReadState {
         loop {
-            let (lsn, ts) = self.applied_lsn();
+            let applied = self.applied_lsn();
             let version = self.version.load();
-            if version.floor.0 <= lsn {
-                return (version, lsn, ts);
+            if version.floor.lsn <= applied.lsn {
+                return ReadState { version, applied };
             }
         }
     }
@@ -103,12 +116,15 @@ impl PublishedState {
         change(&mut version);
         let before = self.version.swap(Arc::new(version));
         let mut replaced = lock(&self.replaced);
-        replaced.retain(|(_, v)| v.strong_count() > 0);
-        replaced.push((now, Arc::downgrade(&before)));
+        replaced.retain(|old| old.version.strong_count() > 0);
+        replaced.push(Replaced { at: now, version: Arc::downgrade(&before) });
     }
 
-    /// Returns the replaced versions that readers still use, with the time of their replacement, oldest first.
-    pub(super) fn held(&self) -> Vec<(Duration, Arc<TreeVersion>)> {
-        lock(&self.replaced).iter().filter_map(|(when, v)| Some((*when, v.upgrade()?))).collect()
+    /// Returns the replaced versions that readers still use, oldest first.
+    pub(super) fn held(&self) -> Vec<Replaced> {
+        lock(&self.replaced)
+            .iter()
+            .filter_map(|old| old.version.upgrade().map(|version| Replaced { at: old.at, version }))
+            .collect()
     }
 }

@@ -39,7 +39,7 @@ impl Tree {
             let _ = self.env.fs.remove_file(&copy);
             return Err(e);
         }
-        compacting.drop_job_with(id);
+        compacting.cancel_merge_of(id);
         // Open the copy before the rename: if opening it failed afterwards, readers would keep the damaged file.
         let table = self.open_copy(id, &copy).inspect_err(|_| {
             let _ = self.env.fs.remove_file(&copy);

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use super::compaction::version_filter::DropCounts;
 use super::manifest::LEVELS;
 use super::memtable::Memtable;
+use super::published::Replaced;
 use super::version::TreeVersion;
 use super::{Tree, waste};
 use crate::table::reader::Table;
@@ -193,13 +193,13 @@ impl Tree {
         let held = self.published.held();
         let now = self.version();
         let mut out = HeldStats { versions: held.len() as u64, ..HeldStats::default() };
-        if let Some((when, _)) = held.first() {
-            let age = self.env.clock.monotonic().saturating_sub(*when);
+        if let Some(oldest) = held.first() {
+            let age = self.env.clock.monotonic().saturating_sub(oldest.at);
             out.oldest_us = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
         }
         out.memtable_bytes = memtable_bytes(&held, &now);
         let mut tables: BTreeSet<u128> = now.all_tables().map(|t| t.id()).collect();
-        for (_, version) in &held {
+        for Replaced { version, .. } in &held {
             out.table_bytes += version.all_tables().filter(|t| tables.insert(t.id())).map(|t| t.bytes()).sum::<u64>();
         }
         out
@@ -260,10 +260,10 @@ impl Tree {
 }
 
 /// Returns the memory of memtables that are only in replaced versions.
-fn memtable_bytes(held: &[(Duration, Arc<TreeVersion>)], now: &TreeVersion) -> u64 {
+fn memtable_bytes(held: &[Replaced], now: &TreeVersion) -> u64 {
     let mut seen: Vec<&Arc<Memtable>> = now.memtables().collect();
     let mut bytes = 0;
-    for m in held.iter().flat_map(|(_, version)| version.memtables()) {
+    for m in held.iter().flat_map(|old| old.version.memtables()) {
         if !seen.iter().any(|s| Arc::ptr_eq(s, m)) {
             seen.push(m);
             bytes += m.bytes() as u64;

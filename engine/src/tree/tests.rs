@@ -275,7 +275,7 @@ fn model_run(seed: u64) {
         check_view(&view, &model, &rng, &what);
         [changes::check, usage::check].iter().for_each(|check| check(&view, &model, &what));
     }
-    while tree.merging().0 {
+    while tree.is_merging() {
         tree.compact(false, 1 << 20).unwrap();
     }
     check_files(&tree, dir.path(), &what);
@@ -315,11 +315,11 @@ fn a_merge_keeps_the_floor_that_a_flush_has_raised_meanwhile() {
         tree.flush_all().unwrap();
     };
     (0..4).for_each(|_| flush());
-    while !tree.merging().0 {
+    while !tree.is_merging() {
         assert_eq!(tree.compact(false, 1).unwrap(), Progress::Worked);
     }
     flush();
-    while tree.merging().0 {
+    while tree.is_merging() {
         tree.compact_step().unwrap();
     }
     assert_eq!((tree.history_floor(), tree.stats().compactions), (Lsn(15), 1));
@@ -641,7 +641,11 @@ fn a_damaged_block_fails_its_reads_only() {
     assert!(matches!(tree.compact_all(), Err(Error::Corruption { .. })));
     put(&mut head, &tree, "000", "written again");
     assert_eq!(get(&tree.view(), "000").as_deref(), Some("written again"));
-    assert_eq!(std::fs::read_dir(dir.path().join("tables")).unwrap().count(), 1, "an output of the failed job remains");
+    assert_eq!(
+        std::fs::read_dir(dir.path().join("tables")).unwrap().count(),
+        1,
+        "an output of the failed merge remains"
+    );
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use crate::error::Result;
 use crate::limits::Options;
-use crate::lsn::{CommitTs, Lsn, Position};
+use crate::lsn::{CommitTs, HistoryFloor, Lsn, Position, TimedLsn};
 use crate::table::cache::BlockCache;
 use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
@@ -24,6 +24,13 @@ use super::waste::FlushTrigger;
 
 /// Number of filters of level 0 to check at once.
 const FILTER_GROUP_SIZE: usize = 8;
+
+/// An open table and its level, which is `HISTORY` for a history table.
+#[derive(Debug)]
+pub(crate) struct TableInLevel {
+    pub(crate) level: u8,
+    pub(crate) table: Arc<Table>,
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct TreeVersion {
@@ -42,8 +49,7 @@ pub(crate) struct TreeVersion {
     pub(crate) ranges: Arc<FlushedRangeDeletes>,
     /// All records up to this position are in tables.
     pub(crate) flushed: Position,
-    /// The oldest position that can be read.
-    pub(crate) floor: (Lsn, CommitTs),
+    pub(crate) floor: HistoryFloor,
     /// The block cache, which also counts point reads.
     cache: Arc<BlockCache>,
     pub(crate) flush_trigger: Arc<FlushTrigger>,
@@ -125,22 +131,33 @@ impl TreeVersion {
     }
 
     /// Panics if [`TreeVersion::change_tables`] would make two tables of a level below level 0 overlap. Reads would miss keys there.
-    pub(super) fn assert_no_overlap(&self, removed: &[u128], added: &[(u8, Arc<Table>)]) {
+    pub(super) fn assert_no_overlap(&self, removed: &[u128], added: &[TableInLevel]) {
         let removed: BTreeSet<&u128> = removed.iter().collect();
-        for (level, tables) in
-            (0..).zip(&self.levels).skip(1).filter(|(level, _)| added.iter().any(|(l, _)| l == level))
-        {
-            let new = added.iter().filter(|(l, _)| *l == level).map(|(_, t)| t);
-            let all = tables.iter().filter(|t| !removed.contains(&t.id())).chain(new).map(|t| t.properties());
-            let mut spans: Vec<_> = all.filter(|p| p.entries > 0).map(|p| (&p.min_key, &p.max_key)).collect();
-            spans.sort();
-            assert!(spans.is_sorted_by(|(_, last), (first, _)| last < first), "tables of level {level} would overlap");
+        for (level, tables) in (0..).zip(&self.levels).skip(1) {
+            if !added.iter().any(|new| new.level == level) {
+                continue;
+            }
+            let staying = tables.iter().filter(|t| !removed.contains(&t.id()));
+            let new = added.iter().filter(|new| new.level == level).map(|new| &new.table);
+            let mut after: Vec<&Arc<Table>> = staying.chain(new).collect();
+            after.sort_by_key(|&t| &t.properties().min_key);
+            assert!(is_sorted_run(after), "tables of level {level} would overlap");
         }
     }
 
-    pub(crate) fn change_tables(&mut self, removed: &[u128], added: &[(u8, Arc<Table>)]) {
+    /// Returns whether each level below level 0 is sorted by key, and has no overlapping tables.
+    pub(super) fn has_sorted_levels(&self) -> bool {
+        self.levels.iter().skip(1).all(|level| is_sorted_run(level.iter()))
+    }
+
+    pub(super) fn raise_floor(&mut self, floor: HistoryFloor) {
+        debug_assert!(floor >= self.floor, "the history floor goes back from {:?} to {floor:?}", self.floor);
+        self.floor = floor;
+    }
+
+    pub(crate) fn change_tables(&mut self, removed: &[u128], added: &[TableInLevel]) {
         let removed: BTreeSet<u128> = removed.iter().copied().collect();
-        let mut ranged = added.iter().any(|(_, t)| !t.ranges().is_empty());
+        let mut ranged = added.iter().any(|new| !new.table.ranges().is_empty());
         let mut retain = |tables: &mut Vec<Arc<Table>>| {
             tables.retain(|t| {
                 let goes = removed.contains(&t.id());
@@ -148,7 +165,7 @@ impl TreeVersion {
                 !goes
             });
         };
-        let mut changed: [bool; LEVELS] = std::array::from_fn(|n| added.iter().any(|(l, _)| usize::from(*l) == n));
+        let mut changed: [bool; LEVELS] = std::array::from_fn(|n| added.iter().any(|new| usize::from(new.level) == n));
         let grown = changed;
         for (level, changed) in self.levels.iter_mut().zip(&mut changed) {
             if level.iter().any(|t| removed.contains(&t.id())) {
@@ -157,7 +174,7 @@ impl TreeVersion {
             }
         }
         retain(&mut self.history);
-        for (level, table) in added {
+        for TableInLevel { level, table } in added {
             match self.levels.get_mut(usize::from(*level)) {
                 Some(tables) => Arc::make_mut(tables).push(Arc::clone(table)),
                 None => self.history.push(Arc::clone(table)),
@@ -303,22 +320,22 @@ impl TreeVersion {
 
     /// Returns the commit timestamp of the newest record at or below `lsn`, which must not be below the floor.
     pub(crate) fn time_at(&self, lsn: Lsn) -> Result<CommitTs> {
-        let mut best = self.floor;
+        let mut best = self.floor.record();
         for m in self.memtables() {
             best = m.time_at(lsn).map_or(best, |t| best.max(t));
         }
         for t in self.all_tables() {
-            if best.0 == lsn {
+            if best.lsn == lsn {
                 break;
             }
             best = t.time_at(lsn)?.map_or(best, |t| best.max(t));
         }
-        Ok(best.1)
+        Ok(best.ts)
     }
 
     /// Returns the newest record that was committed at or before `ts`, which must not be before the floor.
-    pub(crate) fn lsn_at(&self, ts: CommitTs) -> Result<(Lsn, CommitTs)> {
-        let mut best = self.floor;
+    pub(crate) fn lsn_at(&self, ts: CommitTs) -> Result<TimedLsn> {
+        let mut best = self.floor.record();
         for m in self.memtables() {
             best = m.lsn_at(ts).map_or(best, |t| best.max(t));
         }
@@ -327,6 +344,12 @@ impl TreeVersion {
         }
         Ok(best)
     }
+}
+
+/// Returns whether the keys of each table are above those of the tables before it. Tables without entries do not count.
+pub(super) fn is_sorted_run<'a>(tables: impl IntoIterator<Item = &'a Arc<Table>>) -> bool {
+    let with_entries = tables.into_iter().map(|t| t.properties()).filter(|p| p.entries > 0);
+    with_entries.is_sorted_by(|before, after| before.max_key < after.min_key)
 }
 
 pub(super) fn overlaps(table: &Table, bounds: &KeyBounds) -> bool {

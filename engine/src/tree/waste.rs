@@ -13,13 +13,13 @@ const BYTES_PER_STEP: u64 = 16;
 /// A seek in a table takes about as long as this many steps.
 pub(super) const STEPS_PER_SEEK: u64 = 64;
 /// What the syncs and the edit of the manifest cost in each flush and compaction, as bytes of tables.
-const JOB_BYTES: u64 = 256 << 10;
+const FIXED_BYTES: u64 = 256 << 10;
 /// An early flush costs this fraction of a full memtable. Its bytes would be written anyway, but it adds tables that must be merged.
-const FLUSH_PART: u64 = 4;
+const FLUSH_DIVISOR: u64 = 4;
 
 /// Returns the number of wasted steps that justify a compaction of this many bytes.
 pub(super) const fn price(bytes: u64) -> u64 {
-    bytes.saturating_add(JOB_BYTES) / BYTES_PER_STEP
+    bytes.saturating_add(FIXED_BYTES) / BYTES_PER_STEP
 }
 
 /// Requests a flush when scans have wasted enough steps in a memtable.
@@ -31,7 +31,7 @@ pub(crate) struct FlushTrigger {
 
 impl FlushTrigger {
     pub(super) fn new(options: &Options) -> Self {
-        Self { price: price(options.memtable_bytes as u64 / FLUSH_PART), wake: Wake::new() }
+        Self { price: price(options.memtable_bytes as u64 / FLUSH_DIVISOR), wake: Wake::new() }
     }
 
     pub(super) fn add_wasted_steps(&self, memtable: &Memtable, steps: u64) {

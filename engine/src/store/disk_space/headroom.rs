@@ -13,12 +13,12 @@ use crate::lsn::Lsn;
 use crate::store::Store;
 
 /// The free space is measured again after writes of this fraction of a log segment.
-const MEASURE_PART: u64 = 16;
+const MEASURE_DIVISOR: u64 = 16;
 /// Deletes may use this fraction of a log segment after other writes are rejected, on the disk of the tables and in the log.
-const DELETES_PART: u64 = 2;
+const DELETES_DIVISOR: u64 = 2;
 /// Deletes of this fraction of the largest segment are accepted however full the disk is, as far as the log has allocated their
 /// space. Another program may have filled the disk.
-const GRACE_PART: u64 = 16;
+const GRACE_DIVISOR: u64 = 16;
 /// Approximate size of a record's header, and of an entry in a memtable, without keys and values.
 const OVERHEAD_BYTES: u64 = 64;
 
@@ -95,7 +95,7 @@ impl Store {
 
     /// The size of a write that must fit before writes count as accepted.
     fn next_bytes(&self) -> u64 {
-        self.headroom.refused_bytes.load(Ordering::Relaxed).max(self.space.segment_bytes() / MEASURE_PART)
+        self.headroom.refused_bytes.load(Ordering::Relaxed).max(self.space.segment_bytes() / MEASURE_DIVISOR)
     }
 
     /// Rejects a batch if it would leave too little disk space. The caller holds the `order` lock.
@@ -128,11 +128,12 @@ impl Store {
             }
             return if self.log_is_ending(bytes) { Err(self.space.segment_refusal()) } else { Ok(()) };
         }
-        let needed = needed.saturating_sub(segment / DELETES_PART);
+        let needed = needed.saturating_sub(segment / DELETES_DIVISOR);
         if room.free >= needed {
             return Ok(());
         }
-        let take = |used: u64| Some(used + bytes).filter(|used| *used <= self.space.segment_bytes_max() / GRACE_PART);
+        let take =
+            |used: u64| Some(used + bytes).filter(|used| *used <= self.space.segment_bytes_max() / GRACE_DIVISOR);
         let taken = self.headroom.grace_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, take);
         taken.map(drop).map_err(|_| self.space.write_refusal(Shortage { needed, ..room }))
     }
@@ -146,7 +147,7 @@ impl Store {
             self.space.set_data_bytes(self.tree.current_bytes());
         }
         let segment = self.space.segment_bytes();
-        let step = segment / MEASURE_PART;
+        let step = segment / MEASURE_DIVISOR;
         let measure = || self.space.for_writes(self.unapplied_bytes(step) + self.tree.unflushed_bytes());
         let next = self.next_bytes();
         self.measure_releasable_log();
@@ -166,7 +167,7 @@ impl Store {
     /// Whether a write would use the log that is left for deletes, because there is no space for another segment.
     fn log_is_ending(&self, bytes: u64) -> bool {
         self.space.segment_refused()
-            && self.log.segment_room() < bytes + self.space.segment_bytes() / DELETES_PART
+            && self.log.segment_room() < bytes + self.space.segment_bytes() / DELETES_DIVISOR
             && self.log.prepare_step().is_err()
     }
 

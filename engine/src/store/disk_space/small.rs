@@ -27,13 +27,17 @@ pub(in crate::store) type SpaceReclaimer = OnceLock<Mutex<ReclaimAttempts>>;
 /// What earlier writes have found out, so that a full disk does not make each one slow.
 #[derive(Debug, Default)]
 pub(in crate::store) struct ReclaimAttempts {
-    estimate: Estimate,
+    estimate: Option<HistoryEstimate>,
     /// Number of obsolete tables that readers of the program seem to keep.
     kept_tables: u64,
 }
 
-/// The last applied record when the size of the history was estimated, and the result in bytes.
-type Estimate = Option<(Lsn, u64)>;
+/// What giving up the history frees. The estimate is valid until another record is applied.
+#[derive(Clone, Copy, Debug)]
+struct HistoryEstimate {
+    applied: Lsn,
+    bytes: u64,
+}
 
 impl Store {
     /// Lets the store of a `Db` free disk space before a write fails. Call it before the background threads start.
@@ -121,14 +125,14 @@ impl Store {
     }
 
     /// Estimates what giving up the history frees. It reads samples of the tables, unless `enough` is found without them.
-    fn history_bytes(&self, estimate: &mut Estimate, enough: u64) -> Result<u64> {
+    fn history_bytes(&self, estimate: &mut Option<HistoryEstimate>, enough: u64) -> Result<u64> {
         let applied = self.tree.applied().lsn;
-        if let Some((_, bytes)) = estimate.filter(|(lsn, _)| *lsn == applied) {
-            return Ok(bytes);
+        if let Some(known) = estimate.filter(|known| known.applied == applied) {
+            return Ok(known.bytes);
         }
-        let (in_history, in_main) = self.tree.history_bytes(enough)?;
-        let bytes = in_history + self.space.gain_of(in_main);
-        *estimate = (bytes < enough).then_some((applied, bytes));
+        let freed = self.tree.history_bytes(enough)?;
+        let bytes = freed.in_history_tables + self.space.gain_of(freed.in_main_tables);
+        *estimate = (bytes < enough).then_some(HistoryEstimate { applied, bytes });
         Ok(bytes)
     }
 
@@ -141,7 +145,7 @@ impl Store {
         self.drop_history(applied);
         while self.dropped_history() < applied && pauses < PAUSES_MAX && !is_enough()? {
             let step = || match self.reclaim(false)? {
-                Progress::Idle if self.tree.merging().0 => self.tree.compact_step(),
+                Progress::Idle if self.tree.is_merging() => self.tree.compact_step(),
                 Progress::Idle => self.tree.flush_step(),
                 worked => Ok(worked),
             };

@@ -43,7 +43,7 @@ fn merges_respect_their_rate_and_flushes_are_not_limited() {
     let options = Options { compaction_bytes_per_second: RATE, ..one_flush_at_a_time() };
     let (store, clock) = store(&options);
     let rng = SeededRng::new(1);
-    let mut worker = Compaction::new(&store);
+    let mut worker = CompactionThread::new(&store);
     let mut helper = MergeHelper { store: Arc::clone(&store) };
     // Start and size of each step that merged something.
     let mut merged = Vec::new();
@@ -61,7 +61,7 @@ fn merges_respect_their_rate_and_flushes_are_not_limited() {
             if bytes > 0 {
                 merged.push((now, bytes));
             }
-            if store.tree.merging() == (true, true) {
+            if store.tree.has_part_waiting() {
                 helped += 1;
                 assert_eq!(helper.step(), Progress::Idle, "with a rate there is no help");
                 assert_eq!(store.tree.merged_bytes(), before + bytes);
@@ -103,7 +103,7 @@ fn the_rate_is_ignored_while_writers_are_delayed() {
     let options = Options { compaction_bytes_per_second: 1, ..one_flush_at_a_time() };
     let (store, clock) = store(&options);
     let rng = SeededRng::new(2);
-    let mut worker = Compaction::new(&store);
+    let mut worker = CompactionThread::new(&store);
     for _ in 0..12 {
         flush_some(&store, &rng);
     }

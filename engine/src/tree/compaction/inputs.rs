@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use crate::table::successor;
 use crate::tree::waste;
 
-use super::layout::{LevelLayout, TableSummary};
+use super::layout::{LevelLayout, SplitLevel, TableSummary};
 use super::picker::{PickerOptions, Plan};
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl<'a> MergeInputs<'a> {
         level: usize,
     ) -> Option<Self> {
         let inputs = Self { tables: tables.into_iter().map(|t| (t.id, t)).collect(), level };
-        (!inputs.tables().any(|t| options.avoids(t)) && inputs.bytes() <= options.bytes_max).then_some(inputs)
+        (!inputs.tables().any(|t| options.avoids(t)) && options.limit.allows(inputs.bytes())).then_some(inputs)
     }
 
     /// Returns the inputs for a merge of `taken` into a level below level 0, or `None` if it is not allowed. They include the tables that
@@ -43,26 +43,27 @@ impl<'a> MergeInputs<'a> {
         let mut needed: Vec<&TableSummary> = layout.level(level).iter().take_while(|t| t.keys.is_none()).collect();
         let mut neighbors = Vec::new();
         for table in taken {
+            // Each round places one key of the table in the level, and then skips the keys that would have the same place.
             let mut next = table.first_key_from(&[]);
             while let Some(key) = next {
-                let (before, mut after) = layout.split_at(level, &key);
+                let SplitLevel { before, rest: mut after } = layout.split_at(level, &key);
                 let from = match after.split_first() {
-                    Some((hit, rest)) if *hit.span().0 <= *key => {
+                    // The key falls into a table.
+                    Some((hit, rest)) if *hit.span().first <= *key => {
                         needed.push(hit);
                         after = rest;
-                        Some(successor(hit.span().1))
+                        Some(successor(hit.span().last))
                     }
-                    following => following.map(|(t, _)| t.span().0.to_vec()),
+                    // The key falls into a gap, or after the last table.
+                    following => following.map(|(t, _)| t.span().first.to_vec()),
                 };
-                neighbors.extend(small_run(options, table, before.iter().rev()).chain(small_run(
-                    options,
-                    table,
-                    after.iter(),
-                )));
+                neighbors.extend(small_run(options, table, before.iter().rev()));
+                neighbors.extend(small_run(options, table, after.iter()));
                 next = from.and_then(|from| table.first_key_from(&from));
             }
         }
         let needed = || taken.iter().chain(&needed).copied();
+        // The neighbors are optional, so a merge that would be too large with them goes without.
         Self::exactly(options, needed().chain(neighbors), level).or_else(|| Self::exactly(options, needed(), level))
     }
 
@@ -80,7 +81,7 @@ impl<'a> MergeInputs<'a> {
     }
 
     pub(super) fn plan(self) -> Plan {
-        Plan::Merge(self.tables.into_keys().collect(), self.level as u8)
+        Plan::Merge { ids: self.tables.into_keys().collect(), level: self.level as u8 }
     }
 }
 
@@ -91,7 +92,7 @@ pub(super) fn has_small_neighbor(
     table: &TableSummary,
     level: usize,
 ) -> bool {
-    let (before, after) = layout.split_at(level, table.span().0);
+    let SplitLevel { before, rest: after } = layout.split_at(level, table.span().first);
     let mut neighbors = small_run(options, table, before.iter().rev()).chain(small_run(options, table, after.iter()));
     options.is_small(table) && neighbors.next().is_some()
 }

@@ -5,20 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::error::Result;
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::HistoryFloor;
 use crate::table::format::Origin;
-use crate::table::reader::Table;
-use crate::tree::manifest::{Edit, LAST_LEVEL, LeveledTable};
-use crate::tree::version::TreeVersion;
+use crate::tree::manifest::{Edit, HISTORY, LAST_LEVEL, LeveledTable};
+use crate::tree::version::{TableInLevel, TreeVersion, is_sorted_run};
 use crate::tree::{Tree, lock};
 
-use super::merge::MergeJob;
-use super::part::Subcompaction;
+use super::merge::Merge;
+use super::part::MergePart;
 use super::version_filter::{DropCounts, DropReason};
 
 impl Tree {
     /// Removes tables in which no read at or above `floor` can see anything, and raises the history floor to it.
-    pub(super) fn delete_tables(&self, version: &TreeVersion, ids: Vec<u128>, floor: (Lsn, CommitTs)) -> Result<()> {
+    pub(super) fn delete_tables(&self, version: &TreeVersion, ids: Vec<u128>, floor: HistoryFloor) -> Result<()> {
         let edit = Edit { removed: ids.clone(), floor: Some(floor), ..Edit::default() };
         self.install(edit, &[])?;
         let mut dropped = DropCounts::default();
@@ -46,7 +45,7 @@ impl Tree {
         let added = vec![LeveledTable { level, ..placed }];
         let edit = Edit { removed: vec![id], added, ..Edit::default() };
         let moved = Arc::clone(&table);
-        self.install(edit, &[(level, table)])?;
+        self.install(edit, &[TableInLevel { level, table }])?;
         if level == LAST_LEVEL {
             moved.mark_bottom();
         }
@@ -54,17 +53,18 @@ impl Tree {
         Ok(())
     }
 
-    /// Adds the outputs of a finished job to the tree. The caller must hold the lock of [`super::CompactionState`].
-    pub(super) fn install_job(&self, job: &MergeJob, parts: &mut [Subcompaction]) -> Result<()> {
+    /// Adds the outputs of a finished merge to the tree. The caller must hold the lock of [`super::CompactionState`].
+    pub(super) fn install_merge(&self, merge: &Merge, parts: &mut [MergePart]) -> Result<()> {
         let added: Vec<LeveledTable> = parts.iter().flat_map(|p| p.outputs.done()).copied().collect();
-        let open = |p: &LeveledTable| {
-            self.open_table(p, &self.table_path(p.file.id), p.level == LAST_LEVEL).map(|t| (p.level, t))
-        };
-        let tables = added.iter().map(open).collect::<Result<Vec<_>>>()?;
-        job.pass_on_wasted_steps(&tables);
-        let removed = job.inputs.iter().map(|t| t.id()).collect();
-        self.install(Edit { removed, added, floor: Some(job.floor), ..Edit::default() }, &tables)?;
-        job.inputs.iter().for_each(|t| self.retired.add(t));
+        // Opening can fail, so it comes before the manifest names the outputs.
+        let tables = added.iter().map(|output| self.open_output(output)).collect::<Result<Vec<_>>>()?;
+        let main_tables = tables.iter().filter(|output| output.level != HISTORY).map(|output| &output.table);
+        debug_assert!(is_sorted_run(main_tables), "the outputs of a merge are not in the order of their keys");
+        merge.pass_on_wasted_steps(&tables);
+        let removed = merge.inputs.iter().map(|t| t.id()).collect();
+        self.install(Edit { removed, added, floor: Some(merge.floor), ..Edit::default() }, &tables)?;
+        // Views may still read the inputs, so each file is removed only with its last handle.
+        merge.inputs.iter().for_each(|t| self.retired.add(t));
         let c = &self.counters;
         c.compactions.fetch_add(1, Ordering::Relaxed);
         for part in parts {
@@ -72,21 +72,27 @@ impl Tree {
             c.compacted_bytes.fetch_add(part.outputs.bytes(), Ordering::Relaxed);
             part.outputs.keep();
         }
-        if job.level0_bytes > 0 {
-            self.pressure.merged(job.level0_bytes, self.env.clock.monotonic().saturating_sub(job.started));
+        if merge.level0_bytes > 0 {
+            self.pressure.merged(merge.level0_bytes, self.env.clock.monotonic().saturating_sub(merge.started));
         }
         Ok(())
     }
 
-    fn install(&self, mut edit: Edit, tables: &[(u8, Arc<Table>)]) -> Result<()> {
+    /// Makes an edit durable in the manifest, and then publishes a version of the tree with it. `tables` are those that it adds.
+    fn install(&self, mut edit: Edit, tables: &[TableInLevel]) -> Result<()> {
         let mut manifest = lock(&self.manifest);
+        debug_assert!(edit.removed.iter().all(|id| self.has_table_id(*id)), "two compactions have used the same table");
         self.version().assert_no_overlap(&edit.removed, tables);
         // A flush may have raised the floor since this compaction was planned.
         edit.floor = edit.floor.max(Some(manifest.state().floor));
         manifest.append(&edit, &self.stop)?;
         self.change_version(|version| {
             version.change_tables(&edit.removed, tables);
-            version.floor = manifest.state().floor;
+            version.raise_floor(manifest.state().floor);
+            debug_assert!(
+                version.has_sorted_levels(),
+                "a level below level 0 is not sorted, or has overlapping tables"
+            );
         });
         self.merge_file.clear();
         self.forget_gone_damage();

@@ -8,7 +8,7 @@ use crate::lsn::{CommitTs, Lsn};
 use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
 use crate::table::reader::Table;
-use crate::table::{KeyBounds, RangeDelete, below_end, is_system_key};
+use crate::table::{KeyBounds, RangeDelete, Span, below_end, is_system_key};
 use crate::tree::flushed_ranges::FlushedRangeDeletes;
 use crate::tree::manifest::LEVELS;
 use crate::tree::version::TreeVersion;
@@ -44,14 +44,14 @@ pub(in crate::tree) struct TableSummary {
     /// Size of the entries before compression.
     pub(super) raw_bytes: u64,
     /// First and last key; `None` without entries.
-    pub(super) keys: Option<(Vec<u8>, Vec<u8>)>,
+    pub(super) keys: Option<Span<Vec<u8>>>,
     /// The table's keys. If `None`, the table counts as having every key between its first and its last.
     pub(super) key_set: Option<Arc<dyn KeySet>>,
     pub(super) entries: u64,
     pub(super) deletes: u64,
     pub(super) expiring: u64,
     /// Earliest and latest expiry.
-    pub(super) expiry: (u64, u64),
+    pub(super) expiry: Span<u64>,
     /// The range deletes, sorted by LSN.
     pub(super) ranges: Arc<[RangeDelete]>,
     pub(super) min_lsn: Lsn,
@@ -75,7 +75,7 @@ impl TableSummary {
             id: table.id(),
             bytes: table.bytes(),
             raw_bytes: p.raw_bytes,
-            keys: (p.entries > 0).then(|| (p.min_key.clone(), p.max_key.clone())),
+            keys: (p.entries > 0).then(|| Span { first: p.min_key.clone(), last: p.max_key.clone() }),
             key_set: Some(Arc::clone(table) as Arc<dyn KeySet>),
             entries: p.entries,
             deletes: p.deletes,
@@ -85,7 +85,7 @@ impl TableSummary {
             min_lsn: p.min_lsn,
             max_lsn: p.max_lsn,
             max_ts: p.max_ts,
-            last_time: p.last_time.0,
+            last_time: p.last_time.lsn,
             superseded: p.superseded,
             wasted_steps: table.wasted_steps(),
             seeks: table.seeks(),
@@ -93,13 +93,15 @@ impl TableSummary {
     }
 
     /// Returns the first and the last key. They are empty without entries, and so below all keys.
-    pub(super) fn span(&self) -> (&[u8], &[u8]) {
-        self.keys.as_ref().map_or((&[], &[]), |(first, last)| (first, last))
+    pub(super) fn span(&self) -> Span<&[u8]> {
+        self.keys
+            .as_ref()
+            .map_or_else(Span::default, |keys| Span { first: keys.first.as_slice(), last: keys.last.as_slice() })
     }
 
     /// Returns the lowest key at or above `from`, or one below that if it is unknown. This may read a block.
     pub(super) fn first_key_from(&self, from: &[u8]) -> Option<Vec<u8>> {
-        let (first, last) = self.keys.as_ref().filter(|(_, last)| from <= last.as_slice())?;
+        let Span { first, last } = self.keys.as_ref().filter(|keys| from <= keys.last.as_slice())?;
         match &self.key_set {
             Some(keys) if first.as_slice() < from && from < last.as_slice() => Arc::clone(keys).first_from(from),
             _ => Some(from.max(first).to_vec()),
@@ -108,14 +110,16 @@ impl TableSummary {
 
     /// Returns whether both tables may contain the same key.
     pub(super) fn overlaps(&self, other: &Self) -> bool {
-        let (Some((a, b)), Some((c, d))) = (&self.keys, &other.keys) else { return false };
-        a <= d && c <= b
+        let (Some(ours), Some(theirs)) = (&self.keys, &other.keys) else { return false };
+        ours.first <= theirs.last && theirs.first <= ours.last
     }
 
     /// Returns whether both tables have system keys, or both have others. Only then can a merge make one table of them.
     pub(super) fn has_same_kind_of_keys(&self, other: &Self) -> bool {
-        let ((a, b), (c, d)) = (self.span(), other.span());
-        (is_system_key(a) && is_system_key(c)) || (!is_system_key(b) && !is_system_key(d))
+        // System keys sort first, so the first key shows whether a table has any, and the last one whether it has others.
+        let has_system_keys = |t: &Self| is_system_key(t.span().first);
+        let has_other_keys = |t: &Self| !is_system_key(t.span().last);
+        (has_system_keys(self) && has_system_keys(other)) || (has_other_keys(self) && has_other_keys(other))
     }
 }
 
@@ -136,6 +140,14 @@ pub(super) struct LevelLayout {
     pub(super) levels: [Vec<TableSummary>; LEVELS],
     pub(super) history: Vec<TableSummary>,
     pub(super) ranges: Arc<FlushedRangeDeletes>,
+}
+
+/// The tables of a sorted level, divided at a key.
+pub(super) struct SplitLevel<'a> {
+    /// The tables that end before the key.
+    pub(super) before: &'a [TableSummary],
+    /// The others. Only the first of them can contain the key.
+    pub(super) rest: &'a [TableSummary],
 }
 
 impl LevelLayout {
@@ -165,10 +177,11 @@ impl LevelLayout {
         (1..LEVELS).rev().find(|level| !self.level(*level).is_empty())
     }
 
-    /// Divides a level below level 0 into the tables that end before `key`, and the others.
-    pub(super) fn split_at(&self, level: usize, key: &[u8]) -> (&[TableSummary], &[TableSummary]) {
+    /// Divides a level below level 0 at a key.
+    pub(super) fn split_at(&self, level: usize, key: &[u8]) -> SplitLevel<'_> {
         let tables = self.level(level);
-        tables.split_at(tables.partition_point(|t| t.span().1 < key))
+        let (before, rest) = tables.split_at(tables.partition_point(|t| t.span().last < key));
+        SplitLevel { before, rest }
     }
 
     /// Returns the tables of a level below level 0 that overlap a table.
@@ -177,16 +190,16 @@ impl LevelLayout {
         level: usize,
         table: &'a TableSummary,
     ) -> impl Iterator<Item = &'a TableSummary> {
-        self.split_at(level, table.span().0).1.iter().take_while(|t| t.overlaps(table))
+        self.split_at(level, table.span().first).rest.iter().take_while(|t| t.overlaps(table))
     }
 
     /// Returns the tables in which a range delete may cover entries, each with its level.
     pub(super) fn touched_by<'a>(&'a self, range: &'a RangeDelete) -> impl Iterator<Item = (usize, &'a TableSummary)> {
-        let starts_in_time = |t: &&TableSummary| below_end(t.span().0, &range.end);
+        let starts_in_time = |t: &&TableSummary| below_end(t.span().first, &range.end);
         let level0 =
-            self.level(0).iter().filter(starts_in_time).filter(|t| *range.start <= *t.span().1).map(|t| (0, t));
+            self.level(0).iter().filter(starts_in_time).filter(|t| *range.start <= *t.span().last).map(|t| (0, t));
         let sorted = (1..LEVELS).flat_map(move |level| {
-            self.split_at(level, &range.start).1.iter().take_while(starts_in_time).map(move |t| (level, t))
+            self.split_at(level, &range.start).rest.iter().take_while(starts_in_time).map(move |t| (level, t))
         });
         level0.chain(sorted).filter(|(_, t)| t.min_lsn < range.lsn)
     }

@@ -7,7 +7,7 @@ use crate::tree::waste;
 
 use super::inputs::MergeInputs;
 use super::layout::{FANOUT, LevelLayout, TableSummary, flushes};
-use super::picker::{PickerOptions, Plan, move_down};
+use super::picker::{MergeLimit, PickerOptions, Plan, move_down};
 
 /// Maximum number of flushes in one merge.
 const FLUSHES_MAX: usize = 16;
@@ -22,23 +22,29 @@ pub(super) fn pick_due(layout: &LevelLayout, options: &PickerOptions, base: usiz
     if let Some(plan) = pick_move(layout, options, base) {
         return Some(plan);
     }
-    // If disk space is short, a larger table would need even more space to go down.
-    let has_space = options.bytes_max == u64::MAX;
-    match oldest_flushes(layout, options, base) {
-        Some(inputs) if has_space && is_premature(layout, options, &inputs) => pick_within(layout, options, 2),
-        Some(inputs) if has_space && can_wait(layout, options, &inputs) => None,
-        Some(inputs) => Some(inputs.plan()),
-        None => pick_within(layout, options, options.level0_tables).filter(|_| has_space),
+    let down = oldest_flushes(layout, options, base);
+    match options.limit {
+        MergeLimit::None => match down {
+            Some(inputs) if is_premature(layout, options, &inputs) => pick_within(layout, options, 2),
+            Some(inputs) if can_wait(layout, options, &inputs) => None,
+            Some(inputs) => Some(inputs.plan()),
+            None => pick_within(layout, options, options.level0_tables),
+        },
+        // More flushes, or a larger table of level 0, would need even more space to go down.
+        MergeLimit::DiskSpace(_) => down.map(MergeInputs::plan),
+        // The caller cannot wait for more flushes. If nothing can go down, `pick_small` merges within the level.
+        MergeLimit::Time(_) => down.map(MergeInputs::plan),
     }
 }
 
+/// Picks the oldest table that can move to the base level or deeper. It must not pass an older table that may have one of its keys.
 fn pick_move(layout: &LevelLayout, options: &PickerOptions, base: usize) -> Option<Plan> {
     let oldest_first = || layout.level(0).iter().rev().take(2 * FLUSHES_MAX);
     oldest_first().enumerate().find_map(|(n, table)| {
         let is_free = !oldest_first().take(n).any(|older| older.overlaps(table));
         move_down(layout, options, table, 0)
             .filter(|to| is_free && *to >= base)
-            .map(|to| Plan::Move(table.id, to as u8))
+            .map(|to| Plan::Move { id: table.id, level: to as u8 })
     })
 }
 
@@ -47,13 +53,15 @@ fn oldest_flushes<'a>(layout: &'a LevelLayout, options: &PickerOptions, base: us
     let flushes: Vec<&[TableSummary]> = flushes(layout.level(0)).collect();
     let oldest: Vec<&TableSummary> =
         flushes.iter().rev().take(FLUSHES_MAX).flat_map(|flush| flush.iter().rev()).collect();
-    (1..=oldest.len()).rev().find_map(|count| MergeInputs::of(layout, options, oldest.get(..count)?, base))
+    let mut candidates = (1..=oldest.len()).rev().filter_map(|count| oldest.get(..count));
+    candidates.find_map(|taken| MergeInputs::of(layout, options, taken, base))
 }
 
 /// Returns whether level 0 has only a few small flushes, and the merge would rewrite far more than those.
 fn is_premature(layout: &LevelLayout, options: &PickerOptions, inputs: &MergeInputs<'_>) -> bool {
     let level0 = layout.level(0);
-    let (bytes, raw_bytes) = level0.iter().fold((0, 0), |(bytes, raw), t| (bytes + t.bytes, raw + t.raw_bytes));
+    let bytes: u64 = level0.iter().map(|t| t.bytes).sum();
+    let raw_bytes: u64 = level0.iter().map(|t| t.raw_bytes).sum();
     flushes(level0).count() < options.level0_tables.saturating_mul(BACKLOG_FACTOR)
         && raw_bytes < options.large_bytes.saturating_mul(options.level0_tables as u64)
         && inputs.bytes() > bytes * FANOUT
@@ -63,7 +71,8 @@ fn is_premature(layout: &LevelLayout, options: &PickerOptions, inputs: &MergeInp
 /// of scattered writes. Filters keep gets cheap meanwhile, but scans seek in each table, so they end the wait.
 fn can_wait(layout: &LevelLayout, options: &PickerOptions, inputs: &MergeInputs<'_>) -> bool {
     let level0 = layout.level(0);
-    let (bytes, seeks) = level0.iter().fold((0, 0), |(bytes, seeks), t| (bytes + t.bytes, seeks + t.seeks));
+    let bytes: u64 = level0.iter().map(|t| t.bytes).sum();
+    let seeks: u64 = level0.iter().map(|t| t.seeks).sum();
     let rewritten = inputs.bytes().saturating_sub(bytes);
     !options.idle
         && flushes(level0).count() < options.level0_tables.saturating_mul(BACKLOG_FACTOR)

@@ -14,7 +14,7 @@ use crate::lsn::{CommitTs, Lsn};
 use crate::table::builder::{BuildError, TableBuilder};
 use crate::table::format::Origin;
 use crate::table::times::CommitTimestamps;
-use crate::table::{EntryRef, RangeDelete, TableFile, is_system_key, table_name};
+use crate::table::{EntryRef, RangeDelete, is_system_key, table_name};
 use crate::tree::Tree;
 use crate::tree::manifest::HISTORY;
 use crate::tree::manifest::LeveledTable;
@@ -30,13 +30,14 @@ pub(crate) struct OutputTables {
     dir: PathBuf,
     stop: StopState,
     block_bytes: usize,
-    table_bytes: u64,
+    /// The size at which a main table is full, if there is one.
+    table_bytes: Option<u64>,
     /// Whether a flush or a compaction creates the main tables, and their level.
     origin: Origin,
     level: u8,
     max_ts: CommitTs,
     /// The first keys of the tables that stay in the level, and that the merge has not passed yet. The lowest one is last.
-    fences: Vec<Vec<u8>>,
+    boundaries: Vec<Vec<u8>>,
     /// The unfinished main table. It is boxed, because a builder is large, and is taken and put back for each entry.
     main: Option<Box<TableBuilder>>,
     history: Option<Box<TableBuilder>>,
@@ -54,11 +55,11 @@ impl OutputTables {
             stop: tree.stop.clone(),
             block_bytes: tree.options.block_bytes,
             // Each further table in level 0 would cost reads another search.
-            table_bytes: if level == 0 { u64::MAX } else { tree.options.table_bytes },
+            table_bytes: (level > 0).then_some(tree.options.table_bytes),
             origin,
             level,
             max_ts,
-            fences: Vec::new(),
+            boundaries: Vec::new(),
             main: None,
             history: None,
             done: Vec::new(),
@@ -67,18 +68,19 @@ impl OutputTables {
     }
 
     /// Sets the first keys of the tables that stay in the level, in ascending order. No output will overlap them.
-    pub(crate) fn set_fences(&mut self, first_keys: &[&[u8]]) {
-        self.fences = first_keys.iter().rev().map(|key| key.to_vec()).collect();
+    pub(crate) fn set_boundaries(&mut self, first_keys: &[&[u8]]) {
+        self.boundaries = first_keys.iter().rev().map(|key| key.to_vec()).collect();
     }
 
     /// Adds the newest version of a key to the main tables.
     pub(crate) fn add(&mut self, entry: EntryRef<'_>) -> Result<()> {
-        let mut has_passed_fence = false;
-        while self.fences.pop_if(|fence| fence.as_slice() <= entry.key).is_some() {
-            has_passed_fence = true;
+        let mut has_passed_boundary = false;
+        while self.boundaries.pop_if(|boundary| boundary.as_slice() <= entry.key).is_some() {
+            has_passed_boundary = true;
         }
         let has_ended = |b: &TableBuilder| {
-            has_passed_fence || b.bytes() >= self.table_bytes || is_system_key(b.last_key()) != is_system_key(entry.key)
+            let is_full = self.table_bytes.is_some_and(|full| b.bytes() >= full);
+            has_passed_boundary || is_full || is_system_key(b.last_key()) != is_system_key(entry.key)
         };
         if self.main.as_deref().is_some_and(has_ended) {
             self.end_main(&[], &CommitTimestamps::default())?;
@@ -184,7 +186,7 @@ impl OutputTables {
     }
 
     pub(crate) fn entries(&self) -> u64 {
-        self.done.iter().map(|p: &LeveledTable| p.file).map(|f: TableFile| f.entries).sum()
+        self.done.iter().map(|p| p.file.entries).sum()
     }
 
     /// Keeps the files, because the tree uses them now.

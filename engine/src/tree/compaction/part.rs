@@ -1,30 +1,33 @@
-//! A subcompaction: the part of a merge in one range of keys. It works in steps, and one thread at a time works on it.
+//! A part of a merge: all versions of the keys in one range. It works in steps, and one thread at a time works on it.
 
 use std::sync::Arc;
 
 use crate::error::Result;
 use crate::lsn::Lsn;
-use crate::space::CompactionReservation;
+use crate::space::MergeReservation;
 use crate::table::superseded::SupersededVersion;
 use crate::table::times::CommitTimestamps;
-use crate::table::{EntryRef, KeyBounds};
+use crate::table::{EntryRef, KeyBounds, KeySample};
 use crate::tree::merge_cursor::MergeCursor;
 
 use super::outputs::OutputTables;
 use super::version_filter::{DropCounts, DropReason, FilterDecision, VersionFilter};
 
+/// Bytes of keys and values that a part merges in one step.
+pub(super) const STEP_BYTES: usize = 1 << 20;
 /// Bytes of keys and values after which a part reports how much disk space its outputs take.
 const REPORT_BYTES: u64 = 32 << 10;
 
 #[derive(Debug)]
-pub(super) enum SubcompactionKind {
+pub(super) enum MergeKind {
+    /// Merges main tables. Their superseded versions go into history tables.
     Main(VersionFilter),
     /// Merges history tables. Versions that were superseded at or below this LSN are dropped.
     History(Lsn),
 }
 
 #[derive(Debug)]
-pub(super) struct Subcompaction {
+pub(super) struct MergePart {
     /// Number of the part, in the order of keys.
     pub(super) number: usize,
     pub(super) outputs: OutputTables,
@@ -33,19 +36,19 @@ pub(super) struct Subcompaction {
     pub(super) processed: u64,
     /// Number of entries read so far.
     pub(super) read: u64,
-    kind: SubcompactionKind,
-    merge: MergeCursor,
+    kind: MergeKind,
+    cursor: MergeCursor,
     /// Whether the last main table stays open, because range deletes will be added to it.
     stays_open: bool,
-    /// The last field, so that it ends after the files of the inputs or of discarded outputs are removed.
-    pub(super) reservation: Option<CompactionReservation>,
+    /// Tells writes that the space of the outputs will be free again. It is the last field, so that it ends after the files of the inputs or of discarded outputs are removed.
+    pub(super) reservation: Option<MergeReservation>,
 }
 
-impl Subcompaction {
+impl MergePart {
     pub(super) fn new(
         number: usize,
-        kind: SubcompactionKind,
-        merge: MergeCursor,
+        kind: MergeKind,
+        cursor: MergeCursor,
         outputs: OutputTables,
         stays_open: bool,
     ) -> Self {
@@ -56,7 +59,7 @@ impl Subcompaction {
             processed: 0,
             read: 0,
             kind,
-            merge,
+            cursor,
             stays_open,
             reservation: None,
         }
@@ -79,20 +82,22 @@ impl Subcompaction {
     /// Merges until `processed` has reached `end`. Returns true when the part is finished.
     fn merge_until(&mut self, end: u64) -> Result<bool> {
         while self.processed < end {
-            if !self.merge.advance()? {
+            if !self.cursor.advance()? {
                 if !self.stays_open {
                     self.outputs.finish_main(&[], &CommitTimestamps::default())?;
                 }
                 return Ok(true);
             }
-            let Some(entry) = self.merge.entry() else { continue };
+            let Some(entry) = self.cursor.entry() else { continue };
             self.read += 1;
             self.processed += (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
-            match decide(&mut self.kind, entry)? {
-                (FilterDecision::Keep, true) => self.outputs.add(entry)?,
-                (FilterDecision::Keep, false) => self.outputs.add_history(entry)?,
-                (FilterDecision::Superseded(by), _) => self.outputs.add_superseded(entry, by)?,
-                (FilterDecision::Drop(why), _) => {
+            match self.kind.judge(entry)? {
+                FilterDecision::Keep => match self.kind {
+                    MergeKind::Main(_) => self.outputs.add(entry)?,
+                    MergeKind::History(_) => self.outputs.add_history(entry)?,
+                },
+                FilterDecision::Superseded(by) => self.outputs.add_superseded(entry, by)?,
+                FilterDecision::Drop(why) => {
                     if let Some(count) = self.dropped.get_mut(why as usize) {
                         *count += 1;
                     }
@@ -103,27 +108,25 @@ impl Subcompaction {
     }
 }
 
-/// Decides what happens to an entry, and whether it belongs in a main table.
-fn decide(kind: &mut SubcompactionKind, entry: EntryRef<'_>) -> Result<(FilterDecision, bool)> {
-    match kind {
-        SubcompactionKind::Main(filter) => Ok((filter.judge(entry)?, true)),
-        SubcompactionKind::History(floor) => {
-            let by = SupersededVersion::decode(entry.value.unwrap_or_default())?.by;
-            Ok((if by <= *floor { FilterDecision::Drop(DropReason::History) } else { FilterDecision::Keep }, false))
+impl MergeKind {
+    fn judge(&mut self, entry: EntryRef<'_>) -> Result<FilterDecision> {
+        match self {
+            Self::Main(filter) => filter.judge(entry),
+            Self::History(floor) => {
+                let by = SupersededVersion::decode(entry.value.unwrap_or_default())?.by;
+                Ok(if by <= *floor { FilterDecision::Drop(DropReason::History) } else { FilterDecision::Keep })
+            }
         }
     }
 }
 
-/// A key of an input, and the approximate number of bytes between the previous sample and it.
-pub(super) type KeySample = (Vec<u8>, u64);
-
 /// Divides all keys into at most `parts` ranges of similar size. All versions of a key are in the same range.
 pub(super) fn cut(mut samples: Vec<KeySample>, parts: usize) -> Vec<Arc<KeyBounds>> {
     samples.sort_unstable();
-    let all: u64 = samples.iter().map(|(_, bytes)| bytes).sum();
+    let all: u64 = samples.iter().map(|sample| sample.bytes).sum();
     let mut cuts: Vec<Vec<u8>> = Vec::new();
     let mut before = 0;
-    for (key, bytes) in samples {
+    for KeySample { key, bytes } in samples {
         before += bytes;
         // An empty key cannot be a bound, because it would mean that there is none.
         let due = before.saturating_mul(parts as u64) >= all.saturating_mul(cuts.len() as u64 + 1);
@@ -147,7 +150,7 @@ mod tests {
             samples in proptest::collection::vec((proptest::collection::vec(0u8..4, 0..4), 0u64..1000), 0..40),
             parts in 1usize..6,
         ) {
-            let bounds = cut(samples, parts);
+            let bounds = cut(samples.into_iter().map(|(key, bytes)| KeySample { key, bytes }).collect(), parts);
             prop_assert!((1..=parts).contains(&bounds.len()));
             prop_assert!(bounds.first().is_some_and(|b| b.low.is_empty()));
             prop_assert!(bounds.last().is_some_and(|b| b.high.is_empty()));
@@ -157,7 +160,7 @@ mod tests {
 
     #[test]
     fn parts_have_similar_sizes() {
-        let samples = (0..100u8).map(|n| (vec![n], if n < 50 { 3 } else { 1 })).collect();
+        let samples = (0..100u8).map(|n| KeySample { key: vec![n], bytes: if n < 50 { 3 } else { 1 } }).collect();
         let lows: Vec<_> = cut(samples, 4).iter().map(|b| b.low.first().copied().unwrap_or_default()).collect();
         assert_eq!(lows, [0, 16, 33, 49]);
     }

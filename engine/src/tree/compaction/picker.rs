@@ -17,8 +17,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::lsn::{CommitTs, Lsn};
-use crate::table::{RangeDelete, successor};
+use crate::lsn::{CommitTs, HistoryFloor};
+use crate::table::{RangeDelete, Span, successor};
 use crate::tree::manifest::{LAST_LEVEL, LEVELS};
 use crate::tree::waste;
 
@@ -57,9 +57,9 @@ pub(super) enum Plan {
     /// Delete these tables, because no read can see anything in them.
     Delete(Vec<u128>),
     /// Move this table to a deeper level, because it overlaps nothing on the way.
-    Move(u128, u8),
+    Move { id: u128, level: u8 },
     /// Merge these tables into a level.
-    Merge(Vec<u128>, u8),
+    Merge { ids: Vec<u128>, level: u8 },
     /// Merge these history tables.
     MergeHistory(Vec<u128>),
 }
@@ -73,13 +73,31 @@ pub(super) struct PickerOptions {
     pub(super) base_bytes: u64,
     /// A table whose entries have fewer bytes before compression is small. Merges absorb the small tables beside their outputs.
     pub(super) large_bytes: u64,
-    pub(super) floor: (Lsn, CommitTs),
+    pub(super) floor: HistoryFloor,
     /// Whether nothing writes to the tree. Then merge also what is not due yet.
     pub(super) idle: bool,
     /// Tables that stay unchanged, because they are damaged or not on this machine yet.
     pub(super) avoid: BTreeSet<u128>,
-    /// Maximum size of a merge in bytes, limited by the free disk space.
-    pub(super) bytes_max: u64,
+    pub(super) limit: MergeLimit,
+}
+
+/// What limits the size of a merge, with the maximum size of its inputs in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum MergeLimit {
+    None,
+    /// The merge that is due does not fit on the disk.
+    DiskSpace(u64),
+    /// A program waits for the merge.
+    Time(u64),
+}
+
+impl MergeLimit {
+    pub(super) const fn allows(self, bytes: u64) -> bool {
+        match self {
+            Self::None => true,
+            Self::DiskSpace(bytes_max) | Self::Time(bytes_max) => bytes <= bytes_max,
+        }
+    }
 }
 
 impl PickerOptions {
@@ -107,7 +125,7 @@ pub(super) fn pick(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan
         .or_else(|| pick_idle(layout, options, &targets))
 }
 
-/// Picks a compaction like [`pick`], for a `bytes_max` that limits the time and not the disk space. Level 0 is then
+/// Picks a compaction like [`pick`], for a [`MergeLimit::Time`]. Level 0 is then
 /// merged within itself if it is too much work to merge it down.
 pub(super) fn pick_small(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
     pick(layout, options)
@@ -118,7 +136,7 @@ pub(super) fn pick_small(layout: &LevelLayout, options: &PickerOptions) -> Optio
 /// Picks tables in which no read at or above the floor can see anything: history tables that are too old, and tables
 /// that range deletes cover completely.
 pub(super) fn pick_delete_only(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
-    let floor = options.floor.0;
+    let floor = options.floor.lsn;
     let over = layout.history.iter().filter(|t| t.superseded <= floor);
     let is_covered = |t: &&TableSummary| {
         // The table's own range deletes go with it. So newer ones must cover their keys, too, unless no other table has such keys.
@@ -126,7 +144,7 @@ pub(super) fn pick_delete_only(layout: &LevelLayout, options: &PickerOptions) ->
             layout.touched_by(r).all(|(_, other)| other.id == t.id)
                 || layout.ranges.covers(&r.start, &r.end, r.lsn, floor)
         };
-        let (first, last) = t.span();
+        let Span { first, last } = t.span();
         t.keys.is_some()
             && layout.ranges.covers(first, &successor(last), t.max_lsn, floor)
             && t.ranges.iter().all(is_needless)
@@ -139,7 +157,7 @@ pub(super) fn pick_delete_only(layout: &LevelLayout, options: &PickerOptions) ->
 /// Picks all tables except history tables, to merge them into the deepest level.
 pub(super) fn pick_all_main(layout: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
     let ids: Vec<u128> = layout.tables().map(|t| t.id).collect();
-    (!ids.is_empty()).then_some(Plan::Merge(ids, LAST_LEVEL))
+    (!ids.is_empty()).then_some(Plan::Merge { ids, level: LAST_LEVEL })
 }
 
 pub(super) fn pick_all_history(layout: &LevelLayout, _: &PickerOptions) -> Option<Plan> {
@@ -160,7 +178,7 @@ fn due_levels(layout: &LevelLayout, options: &PickerOptions, targets: &LevelTarg
             due.push((size as f64 / target.max(1) as f64, level));
         }
     }
-    due.sort_by(|a, b| b.0.total_cmp(&a.0));
+    due.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     due.into_iter().map(|(_, level)| level)
 }
 
@@ -171,12 +189,15 @@ fn pick_level(layout: &LevelLayout, options: &PickerOptions, targets: &LevelTarg
         return level0::pick_due(layout, options, targets.base);
     }
     let tables = layout.level(level);
-    tables.iter().find_map(|t| Some(Plan::Move(t.id, move_down(layout, options, t, level)? as u8))).or_else(|| {
-        let cost = |t| layout.overlapping(level + 1, t).map(|o| o.bytes).sum::<u64>() as f64 / t.bytes.max(1) as f64;
-        let mut by_cost: Vec<(f64, &TableSummary)> = tables.iter().map(|t| (cost(t), t)).collect();
-        by_cost.sort_by(|a, b| a.0.total_cmp(&b.0));
-        by_cost.into_iter().find_map(|(_, t)| merge_down(layout, options, t, level)).map(MergeInputs::plan)
-    })
+    for table in tables {
+        if let Some(to) = move_down(layout, options, table, level) {
+            return Some(Plan::Move { id: table.id, level: to as u8 });
+        }
+    }
+    let cost = |t| layout.overlapping(level + 1, t).map(|o| o.bytes).sum::<u64>() as f64 / t.bytes.max(1) as f64;
+    let mut by_cost: Vec<(f64, &TableSummary)> = tables.iter().map(|t| (cost(t), t)).collect();
+    by_cost.sort_by(|(a, _), (b, _)| a.total_cmp(b));
+    by_cost.into_iter().find_map(|(_, t)| merge_down(layout, options, t, level)).map(MergeInputs::plan)
 }
 
 /// Returns the deepest level that a table can reach without passing one that it overlaps. That may be its own.
@@ -246,14 +267,15 @@ fn pick_history(layout: &LevelLayout, options: &PickerOptions, at_least: usize) 
         ids.push(t.id);
         bytes += t.bytes;
     }
-    (bytes <= options.bytes_max).then_some(Plan::MergeHistory(ids))
+    options.limit.allows(bytes).then_some(Plan::MergeHistory(ids))
 }
 
-/// Picks a table of the deepest level whose range deletes can be dropped, or that has many useless entries.
+/// Picks a table of the deepest level whose range deletes can be dropped, or that has many useless entries. `rewrite` compares
+/// this with the other causes of a rewrite.
 fn pick_bottom_rewrite(layout: &LevelLayout, options: &PickerOptions) -> Option<Plan> {
     let level = layout.deepest()?;
     layout.level(level).iter().find_map(|t| {
-        let useless = t.deletes + if t.max_lsn <= options.floor.0 { expired(t, options.floor.1) } else { 0 };
+        let useless = t.deletes + if t.max_lsn <= options.floor.lsn { expired(t, options.floor.ts) } else { 0 };
         let is_mostly_useless = useless > 0 && useless.saturating_mul(USELESS_DIVISOR) >= t.entries;
         let taken = with_covered_tables(layout, options, t, level).or_else(|| is_mostly_useless.then(|| vec![t]))?;
         MergeInputs::of(layout, options, &taken, level).map(MergeInputs::plan)
@@ -269,7 +291,7 @@ fn with_covered_tables<'a>(
     table: &'a TableSummary,
     level: usize,
 ) -> Option<Vec<&'a TableSummary>> {
-    let (old, new) = table.ranges.split_at(table.ranges.partition_point(|r| r.lsn <= options.floor.0));
+    let (old, new) = table.ranges.split_at(table.ranges.partition_point(|r| r.lsn <= options.floor.lsn));
     if old.len() < new.len().max(1) {
         return None;
     }
@@ -286,7 +308,7 @@ fn with_covered_tables<'a>(
 
 /// Estimates the number of expired entries, as if all expiry times were distributed evenly.
 fn expired(t: &TableSummary, now: CommitTs) -> u64 {
-    let (first, last) = t.expiry;
+    let Span { first, last } = t.expiry;
     if t.expiring == 0 || now.0 < first {
         return 0;
     }

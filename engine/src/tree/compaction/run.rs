@@ -1,33 +1,35 @@
 //! Runs compactions in the background, in steps.
 //!
-//! A step of the compaction thread is `start_or_continue`. Without a running job, it asks the picker, and `start_plan` deletes or moves
-//! tables at once, or creates a job. Then `continue_job` takes a part of the job, `work_on_part` merges some of it, and `finish_job`
+//! The compaction thread calls `start_or_continue`. Without a running merge, that asks the picker, and `start_plan` deletes or moves
+//! tables at once, or starts a merge. Then `continue_merge` takes a part, `work_on_part` does a step of it, and `finish_merge`
 //! installs the outputs after the last part. Helper threads only call `work_on_part`.
 //!
-//! No lock is held while a part is merged, so other threads can merge other parts. If a job is canceled meanwhile, the
-//! results of its parts are discarded. When all parts are merged, the outputs are synced, then the manifest is changed,
-//! then the inputs are released.
+//! No lock is held during a step, so other threads can work on other parts. If the merge is canceled meanwhile, the results of its
+//! parts are discarded. When all parts are merged, the outputs are synced, then the manifest is changed, then the inputs are released.
+//!
+//! Before each step, the rest of the merge must fit on the disk. Otherwise, the merge is canceled, and the space of its outputs is
+//! free again for flushes and the log. If the merge that is due does not fit at its start, the picker is asked for a smaller one.
+//! If none fits, nothing is merged, and a later step tries again.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 
 use crate::error::Result;
 use crate::exec::Progress;
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::HistoryFloor;
 use crate::tree::manifest::HISTORY;
 use crate::tree::version::TreeVersion;
 use crate::tree::{Tree, lock};
 
 use super::layout::LevelLayout;
-use super::merge::MergeJob;
-use super::part::Subcompaction;
-use super::picker::{PickerOptions, Plan, pick, pick_delete_only};
-use super::state::{CompactionState, RunningSubcompaction};
+use super::merge::SplitMerge;
+use super::part::{MergePart, STEP_BYTES};
+use super::picker::{MergeLimit, PickerOptions, Plan, pick, pick_delete_only};
+use super::state::{CompactionState, RunningMerge, TakenPart};
 
-pub(super) const STEP_BYTES: usize = 1 << 20;
 /// When a smaller merge is selected because of little disk space, it leaves this fraction of the space to flushes and
 /// the log.
-const ROOM_PART: u64 = 8;
+const ROOM_DIVISOR: u64 = 8;
 
 impl Tree {
     /// Does a step of the compaction that is due, about one megabyte. Returns `Idle` if there is nothing to do, or not
@@ -49,9 +51,9 @@ impl Tree {
         self.compact(true, STEP_BYTES)
     }
 
-    /// Merges about one megabyte of a part of the running job. Returns `Idle` if there is no part to work on.
+    /// Merges about one megabyte of a part of the running merge. Returns `Idle` if there is no part to work on.
     ///
-    /// Helper threads call this. They never start or finish a job, and leave the last part to the thread that calls
+    /// Helper threads call this. They never start or finish a merge, and leave the last part to the thread that calls
     /// [`Tree::compact_step`]: a helper may get little processor time, and others must not have to wait for it.
     ///
     /// # Errors
@@ -59,13 +61,11 @@ impl Tree {
     pub(crate) fn help_step(&self) -> Result<Progress> {
         self.stop.check()?;
         let mut state = lock(&self.compacting);
-        if self.check_room(&mut state).is_err() {
+        if self.lacks_room(&state) {
+            state.cancel();
             return Ok(Progress::Idle);
         }
-        if state.reserved && state.running.as_ref().is_some_and(|r| r.waiting.len() < 2) {
-            return Ok(Progress::Idle);
-        }
-        let Some(taken) = state.take_part() else { return Ok(Progress::Idle) };
+        let Some(taken) = state.take_part_for_helper() else { return Ok(Progress::Idle) };
         drop(state);
         self.work_on_part(taken, STEP_BYTES).inspect_err(|e| self.merge_file.refused(e))
     }
@@ -82,17 +82,19 @@ impl Tree {
         self.removal.pending()
     }
 
-    /// Returns whether a merge is running, and whether one of its parts needs a thread.
-    pub(crate) fn merging(&self) -> (bool, bool) {
-        let state = lock(&self.compacting);
-        let running = state.running.as_ref();
-        (running.is_some(), running.is_some_and(|r| !r.waiting.is_empty()))
+    pub(crate) fn is_merging(&self) -> bool {
+        lock(&self.compacting).running.is_some()
+    }
+
+    /// Returns whether a part of the running merge waits for a thread.
+    pub(crate) fn has_part_waiting(&self) -> bool {
+        lock(&self.compacting).running.as_ref().is_some_and(|running| !running.waiting.is_empty())
     }
 
     /// Does a compaction step of about `bytes`. With `idle`, it also merges what is not due yet.
     pub(in crate::tree) fn compact(&self, idle: bool, bytes: usize) -> Result<Progress> {
         let progress = self.start_or_continue(idle, bytes).inspect_err(|e| self.merge_file.refused(e));
-        self.pressure.set_compacting(matches!(progress, Ok(Progress::Worked)) || self.merging().0);
+        self.pressure.set_compacting(matches!(progress, Ok(Progress::Worked)) || self.is_merging());
         progress
     }
 
@@ -100,28 +102,33 @@ impl Tree {
         self.stop.check()?;
         let mut state = lock(&self.compacting);
         if state.running.is_some() {
-            if self.check_room(&mut state).is_err() {
-                // Do not start the canceled job again at once.
+            if self.lacks_room(&state) {
+                // The caller pauses after `Idle`, so the canceled merge does not start again at once.
+                state.cancel();
                 return Ok(Progress::Idle);
             }
-            return self.continue_job(state, bytes);
+            return self.continue_merge(state, bytes);
         }
         let version = self.version();
         let options = self.picker_options(&version, idle)?;
         let Some(plan) = pick(&LevelLayout::of(&version), &options) else {
+            // Nothing is due, so no merge waits for disk space or for a file handle anymore.
             self.space.get().inspect(|s| s.no_merge());
             self.merge_file.clear();
             return Ok(Progress::Idle);
         };
         self.start_plan(&mut state, &version, plan, options.floor)?;
-        if self.check_room(&mut state).is_err() && !self.start_smaller_plan(&mut state, idle)? {
-            return Ok(Progress::Idle);
+        if self.lacks_room(&state) {
+            state.cancel();
+            if !self.start_smaller_plan(&mut state, idle)? {
+                return Ok(Progress::Idle);
+            }
         }
         if state.running.is_none() {
-            // No merge was necessary.
+            // The plan has deleted or moved tables, and is done.
             return Ok(Progress::Worked);
         }
-        self.continue_job(state, bytes)
+        self.continue_merge(state, bytes)
     }
 
     /// Starts a smaller merge, if there is not enough disk space for the one that is due. Returns false if no merge
@@ -131,20 +138,20 @@ impl Tree {
         let version = self.version();
         // Leave some space to flushes and the log, or they would soon cause the merge to be canceled.
         let room = space.merge_room();
-        let options = PickerOptions { bytes_max: room - room / ROOM_PART, ..self.picker_options(&version, idle)? };
+        let limit = MergeLimit::DiskSpace(room - room / ROOM_DIVISOR);
+        let options = PickerOptions { limit, ..self.picker_options(&version, idle)? };
         let Some(plan) = pick(&LevelLayout::of(&version), &options) else { return Ok(false) };
         self.start_plan(state, &version, plan, options.floor)?;
-        Ok(self.check_room(state).is_ok())
+        if self.lacks_room(state) {
+            state.cancel();
+            return Ok(false);
+        }
+        Ok(true)
     }
 
     /// Returns the maximum speed of merges in bytes per second. It does not apply while writers wait for a merge.
     pub(crate) fn compaction_rate(&self) -> Option<u64> {
         Some(self.options.compaction_bytes_per_second).filter(|rate| *rate > 0)
-    }
-
-    /// Returns the maximum speed of the scrub in bytes per second, and the time between the starts of two passes.
-    pub(crate) const fn scrub_options(&self) -> (u64, std::time::Duration) {
-        (self.options.scrub_bytes_per_second, self.options.scrub_interval)
     }
 
     pub(super) fn picker_options(&self, version: &TreeVersion, idle: bool) -> Result<PickerOptions> {
@@ -157,7 +164,7 @@ impl Tree {
             floor: self.next_floor()?,
             idle,
             avoid,
-            bytes_max: u64::MAX,
+            limit: MergeLimit::None,
         })
     }
 
@@ -167,26 +174,16 @@ impl Tree {
         let mut state = lock(&self.compacting);
         let version = self.version();
         let options = self.picker_options(&version, false)?;
-        let nothing = (at_once && version.floor < options.floor).then(|| Plan::Delete(Vec::new()));
-        let plan =
-            pick_delete_only(&LevelLayout::of(&version), &options).or(nothing).filter(|_| state.running.is_none());
-        plan.map_or(Ok(()), |plan| self.start_plan(&mut state, &version, plan, options.floor))
-    }
-
-    /// Starts to rewrite a table in its level, without the versions that no read can see. About `bytes` will be left.
-    /// Does nothing if the table is gone, another job is running, or there is too little disk space.
-    pub(super) fn start_rewrite(&self, id: u128, bytes: u64) -> Result<()> {
-        let mut state = lock(&self.compacting);
-        let version = self.version();
-        let options = self.picker_options(&version, false)?;
-        let level = version.level_of(id).filter(|_| state.running.is_none() && !options.avoid.contains(&id));
-        if let Some(level) = level {
-            let above = Arc::new(version.above(id));
-            state.set_job(self, MergeJob::new(self, &version, &[id], level, options.floor, Some(&above)), Some(bytes));
-            // A later sweep finds the table again.
-            let _ = self.check_room(&mut state);
+        if state.running.is_some() {
+            // The tables to delete could be inputs of the running merge.
+            return Ok(());
         }
-        Ok(())
+        let plan = match pick_delete_only(&LevelLayout::of(&version), &options) {
+            Some(plan) => plan,
+            None if at_once && version.floor < options.floor => Plan::Delete(Vec::new()),
+            None => return Ok(()),
+        };
+        self.start_plan(&mut state, &version, plan, options.floor)
     }
 
     /// Starts a merge, or immediately does what needs no merge.
@@ -195,93 +192,101 @@ impl Tree {
         state: &mut CompactionState,
         version: &TreeVersion,
         plan: Plan,
-        floor: (Lsn, CommitTs),
+        floor: HistoryFloor,
     ) -> Result<()> {
-        match plan {
-            Plan::Delete(ids) => self.delete_tables(version, ids, floor)?,
-            Plan::Move(id, level) => self.move_table(version, id, level)?,
-            Plan::Merge(ids, level) => {
-                state.set_job(self, MergeJob::new(self, version, &ids, level, floor, None), None)
-            }
-            Plan::MergeHistory(ids) => {
-                state.set_job(self, MergeJob::new(self, version, &ids, HISTORY, floor, None), None)
-            }
-        }
+        debug_assert!(state.running.is_none(), "a plan could take an input away from the running merge");
+        let split = match plan {
+            Plan::Delete(ids) => return self.delete_tables(version, ids, floor),
+            Plan::Move { id, level } => return self.move_table(version, id, level),
+            Plan::Merge { ids, level } => SplitMerge::new(self, version, &ids, level, floor, None),
+            Plan::MergeHistory(ids) => SplitMerge::new(self, version, &ids, HISTORY, floor, None),
+        };
+        state.start(self, split, None);
         Ok(())
     }
 
-    /// Cancels the running job if its remaining outputs would leave too little disk space.
-    pub(super) fn check_room(&self, state: &mut CompactionState) -> Result<()> {
-        let (Some(space), Some(running)) = (self.space.get(), &state.running) else { return Ok(()) };
+    /// Fails with `DiskFull` if the remaining outputs of a merge would leave too little disk space. The statistics of the disk count
+    /// the refusal, but the merge is unchanged.
+    pub(super) fn check_room(&self, running: &RunningMerge) -> Result<()> {
+        let Some(space) = self.space.get() else { return Ok(()) };
         if running.waiting.is_empty() {
-            // Each part that a thread works on is checked when it is returned. Merged parts need no more space.
+            // Each part that a thread works on is checked when it waits again. Merged parts need no more space.
             return Ok(());
         }
-        let room = match running.rewrite_left() {
+        match running.rewrite_left() {
             Some(left) => space.for_rewrite(left),
             None => space.for_merge(running.bytes_left()),
-        };
-        room.inspect_err(|_| state.running = None)
+        }
     }
 
-    /// Does a step of a part, and finishes the job after its last part. Returns `Idle` if other threads work on all
-    /// parts. An error cancels the job.
-    fn continue_job(&self, mut state: MutexGuard<'_, CompactionState>, bytes: usize) -> Result<Progress> {
-        let taken = state.take_part();
-        state.reserved = taken.is_none();
+    /// Returns whether a merge is running that fails [`Tree::check_room`].
+    pub(super) fn lacks_room(&self, state: &CompactionState) -> bool {
+        state.running.as_ref().is_some_and(|running| self.check_room(running).is_err())
+    }
+
+    /// Does a step of a part, and finishes the merge after its last part. Returns `Idle` if helpers work on all
+    /// parts. An error cancels the merge.
+    fn continue_merge(&self, mut state: MutexGuard<'_, CompactionState>, bytes: usize) -> Result<Progress> {
+        let taken = state.take_part_for_compaction_thread();
         drop(state);
-        let merged = taken.map_or(Ok(Progress::Idle), |taken| self.work_on_part(taken, bytes))?;
-        let finished = self.finish_job()?;
-        Ok(if finished == Progress::Idle { merged } else { finished })
+        let stepped = match taken {
+            Some(taken) => self.work_on_part(taken, bytes)?,
+            None => Progress::Idle,
+        };
+        let finished = self.finish_merge()?;
+        Ok(if finished == Progress::Idle { stepped } else { finished })
     }
 
-    /// Merges about this many bytes of a part without the lock, and returns it to its job.
-    fn work_on_part(&self, mut taken: RunningSubcompaction, bytes: usize) -> Result<Progress> {
-        let merged = self.merge_entries(&mut taken.part, bytes);
-        self.return_part(taken, merged)
+    /// Merges about this many bytes of a part without the lock, and returns the part to its merge.
+    fn work_on_part(&self, mut taken: TakenPart, bytes: usize) -> Result<Progress> {
+        let is_merged = self.merge_entries(&mut taken.part, bytes);
+        self.return_part(taken, is_merged)
     }
 
-    /// Gives a part back to its job after a step with the result `merged`. An error cancels the job.
-    fn return_part(
-        &self,
-        RunningSubcompaction { number, part }: RunningSubcompaction,
-        merged: Result<bool>,
-    ) -> Result<Progress> {
+    /// Gives a part back to its merge after a step with the result `is_merged`. An error cancels the merge.
+    fn return_part(&self, TakenPart { merge_number, part }: TakenPart, is_merged: Result<bool>) -> Result<Progress> {
         let mut state = lock(&self.compacting);
-        // The job was canceled, so neither the part nor its error matters.
-        let Some(running) = state.job(number) else { return Ok(Progress::Worked) };
-        match merged {
-            Ok(merged) => running.put_back(part, merged),
+        // If the merge was canceled, neither the part nor its error matters.
+        let Some(running) = state.running_with(merge_number) else { return Ok(Progress::Worked) };
+        match is_merged {
+            Ok(is_merged) => running.put_back(part, is_merged),
             Err(e) => {
-                state.running = None;
-                return self.note_error(e).map(|()| Progress::Worked);
+                state.cancel();
+                // A damaged input is only noted, so that the next plan avoids it. The caller gets any other error.
+                self.note_error(e)?;
             }
         }
         Ok(Progress::Worked)
     }
 
-    /// Finishes the running job if all its parts are merged. Returns `Idle` if not.
-    fn finish_job(&self) -> Result<Progress> {
+    /// Finishes the running merge if all its parts are merged. Returns `Idle` if not.
+    fn finish_merge(&self) -> Result<Progress> {
         let mut state = lock(&self.compacting);
         let Some(running) = &mut state.running else { return Ok(Progress::Idle) };
         let Some(mut parts) = running.take_merged() else { return Ok(Progress::Idle) };
         let number = running.number;
-        let job = Arc::clone(&running.job);
+        let merge = Arc::clone(&running.merge);
         drop(state);
-        let finished = job.finish(&mut parts);
+        let finished = merge.finish(&mut parts);
         let mut state = lock(&self.compacting);
-        if state.job(number).is_none() {
+        if state.running_with(number).is_none() {
+            // A repair or a manual compaction has canceled the merge while its outputs were synced.
             return Ok(Progress::Worked);
         }
         state.running = None;
-        let done = finished.and_then(|()| self.install_job(&job, &mut parts));
-        // The parts keep their space reserved until the files of the inputs are removed.
-        drop((state, job, parts));
-        done.or_else(|e| self.note_error(e)).map(|()| Progress::Worked)
+        let installed = finished.and_then(|()| self.install_merge(&merge, &mut parts));
+        drop(state);
+        // Dropping the merge can remove the files of its inputs. Until then, the parts keep their reservations.
+        drop(merge);
+        drop(parts);
+        if let Err(e) = installed {
+            self.note_error(e)?;
+        }
+        Ok(Progress::Worked)
     }
 
     /// Merges about this many bytes of a part. Returns true at its end.
-    pub(super) fn merge_entries(&self, part: &mut Subcompaction, bytes: usize) -> Result<bool> {
+    pub(super) fn merge_entries(&self, part: &mut MergePart, bytes: usize) -> Result<bool> {
         let before = part.processed;
         let merged = part.step(bytes);
         self.counters.merged_bytes.fetch_add(part.processed - before, Ordering::Relaxed);
@@ -297,7 +302,7 @@ mod tests {
     use crate::tree::tests::{RecordGenerator, check_files, env, get, put};
 
     /// Returns a tree that has just started a merge with several parts.
-    fn merging(dir: &std::path::Path) -> Tree {
+    fn merging_tree(dir: &std::path::Path) -> Tree {
         let table_bytes = 300;
         let memtable_bytes = 1 << 20;
         let options = Options { table_bytes, memtable_bytes, merge_threads: 3, ..Options::tiny() };
@@ -309,21 +314,21 @@ mod tests {
             }
             tree.flush_all().unwrap();
         }
-        while !tree.merging().0 {
+        while !tree.is_merging() {
             assert_eq!(tree.compact(false, 1).unwrap(), Progress::Worked);
         }
         tree
     }
 
     fn inputs(tree: &Tree) -> Vec<Arc<crate::table::reader::Table>> {
-        lock(&tree.compacting).running.as_ref().unwrap().job.inputs.clone()
+        lock(&tree.compacting).running.as_ref().unwrap().merge.inputs.clone()
     }
 
     #[test]
     fn a_part_of_a_canceled_merge_is_discarded() {
         for (finished, merged_before) in [(false, 0), (true, 0), (true, 2)] {
             let dir = tempfile::tempdir().unwrap();
-            let tree = merging(dir.path());
+            let tree = merging_tree(dir.path());
             let mut state = lock(&tree.compacting);
             assert_eq!(state.running.as_ref().map(|r| r.waiting.len()), Some(3));
             let mut taken = state.take_part().unwrap();
@@ -336,7 +341,7 @@ mod tests {
             let merged = tree.merge_entries(&mut taken.part, if finished { usize::MAX } else { 1 });
             assert!(matches!(merged, Ok(done) if done == finished));
             let input = inputs(&tree).first().map(|t| t.id()).unwrap();
-            lock(&tree.compacting).drop_job_with(input);
+            lock(&tree.compacting).cancel_merge_of(input);
             // By then, another merge of the same tables has started.
             assert_eq!(tree.compact(false, 1).unwrap(), Progress::Worked);
             assert_eq!(tree.return_part(taken, merged).unwrap(), Progress::Worked);
@@ -351,7 +356,7 @@ mod tests {
     #[test]
     fn helpers_neither_finish_a_merge_nor_take_its_last_part() {
         let dir = tempfile::tempdir().unwrap();
-        let tree = merging(dir.path());
+        let tree = merging_tree(dir.path());
         let mut theirs = lock(&tree.compacting).take_part().unwrap();
         while tree.help_step().unwrap() == Progress::Worked {}
         assert!(!tree.has_step_waiting());
@@ -365,22 +370,22 @@ mod tests {
         assert_eq!(tree.compact(false, 1).unwrap(), Progress::Worked);
         // While the compaction thread works on a part, helpers may take the others.
         while tree.help_step().unwrap() == Progress::Worked {}
-        assert_eq!((tree.merging().0, tree.stats().compactions), (true, 0), "a helper ended the merge");
+        assert_eq!((tree.is_merging(), tree.stats().compactions), (true, 0), "a helper ended the merge");
         assert_eq!(tree.compact(false, 1).unwrap(), Progress::Worked);
-        assert_eq!((tree.merging().0, tree.stats().compactions), (false, 1));
+        assert_eq!((tree.is_merging(), tree.stats().compactions), (false, 1));
         check_files(&tree, dir.path(), "at the end");
     }
 
     #[test]
     fn an_error_in_one_part_cancels_the_merge_and_reports_the_damage() {
         let dir = tempfile::tempdir().unwrap();
-        let tree = merging(dir.path());
+        let tree = merging_tree(dir.path());
         let taken = lock(&tree.compacting).take_part().unwrap();
         let input = inputs(&tree).first().map(|t| t.path().to_owned()).unwrap();
         let other = lock(&tree.compacting).take_part().unwrap();
         let damaged = Error::corruption(&input, 7, None, "a planted error");
         assert_eq!(tree.return_part(taken, Err(damaged)).unwrap(), Progress::Worked);
-        assert_eq!(tree.merging(), (false, false));
+        assert!(!tree.is_merging() && !tree.has_part_waiting());
         assert_eq!(tree.return_part(other, Ok(true)).unwrap(), Progress::Worked);
         assert!(tree.damage().iter().any(|d| d.contains("a planted error")));
         check_files(&tree, dir.path(), "after the error");

@@ -2,29 +2,23 @@
 //!
 //! Merges are caused by writes, and need space for all their inputs. A *sweep* needs neither. It samples each table to
 //! estimate how much of it is hidden from all reads within the history window, and rewrites the worthwhile tables one by
-//! one, each in its level. The estimate uses the version filter of the rewrite, so no table is rewritten twice for the same reason.
+//! one, each in its level. `rewrite` has the estimate, and compares the sweep with the other causes of a rewrite.
 //!
 //! An idle store samples four times per history window, and less often if that would take more than 1 % of its time. It rewrites
 //! a table of which a quarter is useless. While space is short, 1/16 is enough, and the store need not be idle. A rewrite needs
 //! space only for what remains of one table.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::error::Result;
-use crate::lsn::{CommitTs, Lsn};
-use crate::table::reader::Table;
-use crate::tree::version::TreeVersion;
+use crate::lsn::{HistoryFloor, Lsn};
 use crate::tree::{Tree, lock};
 
-use super::other_tables::OtherTables;
-use super::version_filter::{FilterDecision, VersionFilter};
-
-const SAMPLES: usize = 64;
 /// A flush is worthwhile if it lets a sweep free this fraction of a memtable. Each flush adds a table to level 0, and so
 /// causes merges.
-const FLUSH_PART: u64 = 16;
+const FLUSH_DIVISOR: u64 = 16;
 /// Minimum time between two sweeps.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
@@ -32,16 +26,16 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug)]
 struct SweepThresholds {
     /// A table is rewritten if this fraction of it is useless.
-    useless_part: u64,
+    useless_divisor: u64,
     /// The minimum pause between sweeps, as a fraction of the history window.
-    window_part: u64,
+    window_divisor: u64,
     /// The minimum pause between sweeps, as a multiple of the time that the last sweep took to sample the tables.
     pause_factor: u32,
 }
 
-const RELAXED: SweepThresholds = SweepThresholds { useless_part: 4, window_part: 4, pause_factor: 100 };
+const RELAXED: SweepThresholds = SweepThresholds { useless_divisor: 4, window_divisor: 4, pause_factor: 100 };
 /// The effort of a sweep when the disk is nearly full, or history is being dropped.
-const URGENT: SweepThresholds = SweepThresholds { useless_part: 16, window_part: 64, pause_factor: 1 };
+const URGENT: SweepThresholds = SweepThresholds { useless_divisor: 16, window_divisor: 64, pause_factor: 1 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SweepStep {
@@ -72,8 +66,7 @@ impl Sweeper {
 #[derive(Debug, Default)]
 struct SweeperState {
     sweep: Option<Sweep>,
-    /// The inputs of the last sweep, and the free disk space after it.
-    last: Option<(SweepInputs, u64)>,
+    last: Option<FinishedSweep>,
     /// When the need for a sweep was last checked, in monotonic time.
     checked: Option<Duration>,
     took: Duration,
@@ -83,7 +76,7 @@ struct SweeperState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SweepInputs {
     /// The oldest position that must stay readable. It may not be flushed yet.
-    horizon: (Lsn, CommitTs),
+    horizon: HistoryFloor,
     /// A checksum of the IDs of all tables on this machine.
     tables: u128,
     is_urgent: bool,
@@ -97,11 +90,32 @@ struct Sweep {
     /// The flushed LSN when the sweep began.
     flushed: Lsn,
     unsampled: Vec<u128>,
-    /// The tables to rewrite, each with its expected size afterwards.
-    worthwhile: Vec<(u64, u128)>,
+    worthwhile: Vec<WorthwhileRewrite>,
     /// Expected number of bytes that the rewrites free.
     gain: u64,
     stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct FinishedSweep {
+    inputs: SweepInputs,
+    /// The free disk space after the sweep.
+    free_bytes: u64,
+}
+
+/// A table to rewrite. Rewrites are ordered by the size of their results.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WorthwhileRewrite {
+    /// The expected size of the table afterwards.
+    bytes_left: u64,
+    id: u128,
+}
+
+/// An estimate of the bytes that giving up all history frees.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HistoryBytes {
+    pub(crate) in_history_tables: u64,
+    pub(crate) in_main_tables: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -126,7 +140,7 @@ impl Tree {
         self.stop.check()?;
         let mut state = lock(&self.sweeper.state);
         self.note_last_record();
-        if self.merging().0 {
+        if self.is_merging() {
             return Ok(SweepStep::Nothing);
         }
         let drops = self.given_up_history();
@@ -148,7 +162,7 @@ impl Tree {
 
     fn pause_has_ended(&self, state: &SweeperState, is_urgent: bool) -> bool {
         let effort = if is_urgent { URGENT } else { RELAXED };
-        let of_window = Duration::from_micros(self.options.history_window_us / effort.window_part);
+        let of_window = Duration::from_micros(self.options.history_window_us / effort.window_divisor);
         let pause = of_window.max(state.took.saturating_mul(effort.pause_factor)).max(PAUSE_MIN);
         state.checked.is_none_or(|at| self.env.clock.monotonic().saturating_sub(at) >= pause)
     }
@@ -162,7 +176,9 @@ impl Tree {
         let inputs = SweepInputs { horizon, tables, is_urgent };
         // With more space, a rewrite may fit that did not before.
         let has_more_space = |before: u64| is_urgent && self.free_bytes() > before.saturating_add(self.gain_min());
-        if drops == Lsn::ZERO && state.last.is_some_and(|(last, free)| last == inputs && !has_more_space(free)) {
+        if drops == Lsn::ZERO
+            && state.last.is_some_and(|last| last.inputs == inputs && !has_more_space(last.free_bytes))
+        {
             return Ok(SweepStep::Nothing);
         }
         // Sampling would download the tables that are not on this machine yet.
@@ -177,7 +193,7 @@ impl Tree {
 
     fn continue_sweep(&self, state: &mut SweeperState, mut sweep: Sweep) -> Result<SweepStep> {
         let SweepInputs { horizon, is_urgent, .. } = sweep.inputs;
-        let is_flushed = horizon.0 <= self.flushed().lsn;
+        let is_flushed = horizon.lsn <= self.flushed().lsn;
         let mut step = SweepStep::Worked;
         match sweep.stage {
             Stage::Sampling => match sweep.unsampled.pop() {
@@ -205,8 +221,8 @@ impl Tree {
                 } else {
                     // The smallest first: it frees the space that the next one needs.
                     sweep.worthwhile.sort_unstable_by(|a, b| b.cmp(a));
-                    let Some((bytes, id)) = sweep.worthwhile.pop() else { return Ok(self.end_sweep(state, &sweep)) };
-                    self.start_rewrite(id, bytes)?;
+                    let Some(next) = sweep.worthwhile.pop() else { return Ok(self.end_sweep(state, &sweep)) };
+                    self.start_rewrite(next.id, next.bytes_left)?;
                 }
             }
         }
@@ -221,7 +237,7 @@ impl Tree {
     }
 
     const fn gain_min(&self) -> u64 {
-        self.options.memtable_bytes as u64 / FLUSH_PART
+        self.options.memtable_bytes as u64 / FLUSH_DIVISOR
     }
 
     fn free_bytes(&self) -> u64 {
@@ -229,7 +245,7 @@ impl Tree {
     }
 
     fn end_sweep(&self, state: &mut SweeperState, sweep: &Sweep) -> SweepStep {
-        state.last = Some((sweep.inputs, self.free_bytes()));
+        state.last = Some(FinishedSweep { inputs: sweep.inputs, free_bytes: self.free_bytes() });
         self.sweeper.dropped.fetch_max(sweep.drops.0, Ordering::Relaxed);
         SweepStep::Finished
     }
@@ -241,8 +257,8 @@ impl Tree {
         let Some(table) = table else { return Ok(()) };
         let effort = if sweep.inputs.is_urgent { URGENT } else { RELAXED };
         match self.useless_bytes(&version, table, sweep.inputs.horizon) {
-            Ok(useless) if useless > 0 && useless >= table.bytes() / effort.useless_part => {
-                sweep.worthwhile.push((table.bytes().saturating_sub(useless), id));
+            Ok(useless) if useless > 0 && useless >= table.bytes() / effort.useless_divisor => {
+                sweep.worthwhile.push(WorthwhileRewrite { bytes_left: table.bytes().saturating_sub(useless), id });
                 sweep.gain += useless;
                 Ok(())
             }
@@ -251,10 +267,9 @@ impl Tree {
         }
     }
 
-    /// Estimates how many bytes a sweep frees if all history is given up: in history tables, and in the main tables.
-    /// It stops when it has found `enough`.
-    pub(crate) fn history_bytes(&self, enough: u64) -> Result<(u64, u64)> {
-        let applied = self.applied();
+    /// Estimates how many bytes a sweep frees if all history is given up. It stops when it has found `enough`.
+    pub(crate) fn history_bytes(&self, enough: u64) -> Result<HistoryBytes> {
+        let floor = HistoryFloor::at(self.applied().timed_lsn());
         let version = self.version();
         let history: u64 = version.history.iter().map(|t| t.bytes()).sum();
         let mut bytes: u64 = 0;
@@ -262,37 +277,12 @@ impl Tree {
             if history + bytes >= enough {
                 break;
             }
-            let useless = self.useless_bytes(&version, table, (applied.lsn, applied.ts));
-            let useless = useless.or_else(|e| self.note_error(e).map(|()| 0))?;
-            bytes += if useless >= table.bytes() / URGENT.useless_part { useless } else { 0 };
+            match self.useless_bytes(&version, table, floor) {
+                Ok(useless) if useless >= table.bytes() / URGENT.useless_divisor => bytes += useless,
+                Ok(_) => {}
+                Err(e) => self.note_error(e)?,
+            }
         }
-        Ok((history, bytes))
-    }
-
-    /// Estimates how many bytes a rewrite of a table drops if the history floor is `floor`.
-    pub(in crate::tree) fn useless_bytes(
-        &self,
-        version: &TreeVersion,
-        table: &Arc<Table>,
-        floor: (Lsn, CommitTs),
-    ) -> Result<u64> {
-        let properties = table.properties();
-        if properties.entries == 0 || properties.min_lsn > floor.0 {
-            return Ok(0);
-        }
-        let level = usize::from(version.level_of(table.id()).unwrap_or_default());
-        let others = OtherTables::of_merge(version, level, |t| t.id() == table.id());
-        let filter = VersionFilter::new(Arc::clone(&version.ranges), floor, others);
-        let mut filter = filter.with_above(Some(Arc::new(version.above(table.id()))));
-        let mut all = 0_u64;
-        let mut useless = 0_u64;
-        table.sample_entries(SAMPLES, |entry| {
-            let bytes = (entry.key.len() + entry.value.map_or(0, <[u8]>::len)) as u64;
-            all += bytes;
-            useless += if matches!(filter.judge(entry)?, FilterDecision::Drop(_)) { bytes } else { 0 };
-            Ok(())
-        })?;
-        let share = u128::from(table.bytes()) * u128::from(useless) / u128::from(all.max(1));
-        Ok(u64::try_from(share).unwrap_or_default())
+        Ok(HistoryBytes { in_history_tables: history, in_main_tables: bytes })
     }
 }

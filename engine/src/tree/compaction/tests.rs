@@ -6,9 +6,9 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::layout::{KeySet, LevelLayout, TableSummary, flushes};
-use super::picker::{PickerOptions, Plan, pick};
-use crate::lsn::{CommitTs, Lsn};
-use crate::table::RangeDelete;
+use super::picker::{MergeLimit, PickerOptions, Plan, pick};
+use crate::lsn::{CommitTs, HistoryFloor, Lsn};
+use crate::table::{RangeDelete, Span};
 use crate::tree::flushed_ranges::FlushedRangeDeletes;
 use crate::tree::manifest::{LAST_LEVEL, LEVELS};
 use crate::tree::waste::price;
@@ -18,10 +18,10 @@ fn options() -> PickerOptions {
         level0_tables: 2,
         base_bytes: 1000,
         large_bytes: 0,
-        floor: (Lsn(0), CommitTs(0)),
+        floor: HistoryFloor { lsn: Lsn(0), ts: CommitTs(0) },
         idle: false,
         avoid: BTreeSet::new(),
-        bytes_max: u64::MAX,
+        limit: MergeLimit::None,
     }
 }
 
@@ -30,7 +30,7 @@ fn table(id: u128, first: u8, last: u8, bytes: u64) -> TableSummary {
         id,
         bytes,
         raw_bytes: bytes,
-        keys: Some((vec![first], vec![last])),
+        keys: Some(Span { first: vec![first], last: vec![last] }),
         entries: 10,
         // So a merge that is due does not wait.
         seeks: 1 << 20,
@@ -54,7 +54,7 @@ fn sparse(id: u128, keys: &[u8], bytes: u64) -> TableSummary {
 }
 
 fn merge(ids: &[u128], level: u8) -> Option<Plan> {
-    Some(Plan::Merge(ids.to_vec(), level))
+    Some(Plan::Merge { ids: ids.to_vec(), level })
 }
 
 fn layout(level0: Vec<TableSummary>, last: Vec<TableSummary>) -> LevelLayout {
@@ -73,7 +73,7 @@ fn nothing_is_selected_below_the_limits() {
 #[test]
 fn tables_without_overlap_move_to_the_deepest_level_oldest_first() {
     let s = layout(vec![table(2, 5, 9, 10), table(1, 1, 4, 10)], vec![]);
-    assert_eq!(pick(&s, &options()), Some(Plan::Move(1, LAST_LEVEL)));
+    assert_eq!(pick(&s, &options()), Some(Plan::Move { id: 1, level: LAST_LEVEL }));
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn a_table_moves_past_older_ones_that_it_does_not_overlap_even_with_range_delete
     let ranges = [RangeDelete { start: vec![1], end: vec![2], lsn: Lsn(2) }].into();
     let s = |first| vec![TableSummary { ranges: Arc::clone(&ranges), ..table(2, first, 9, 10) }, table(1, 1, 4, 10)];
     let at = |first| pick(&layout(s(first), vec![table(11, 1, 2, 10)]), &options());
-    assert_eq!((at(5), at(4)), (Some(Plan::Move(2, LAST_LEVEL)), merge(&[1, 2, 11], LAST_LEVEL)));
+    assert_eq!((at(5), at(4)), (Some(Plan::Move { id: 2, level: LAST_LEVEL }), merge(&[1, 2, 11], LAST_LEVEL)));
 }
 
 #[test]
@@ -99,9 +99,15 @@ fn small_tables_beside_the_outputs_are_absorbed() {
     let s = layout(vec![sparse(2, &[40, 77], 100), sparse(1, &[41, 77], 100)], last.clone());
     let options = PickerOptions { large_bytes: 100, ..options() };
     assert_eq!(pick(&s, &options), merge(&[1, 2, 12, 13, 14, 18], LAST_LEVEL), "no output is beside table 16");
-    assert_eq!(pick(&s, &PickerOptions { bytes_max: 300, ..options.clone() }), merge(&[1, 2, 14], LAST_LEVEL));
+    assert_eq!(
+        pick(&s, &PickerOptions { limit: MergeLimit::DiskSpace(300), ..options.clone() }),
+        merge(&[1, 2, 14], LAST_LEVEL)
+    );
     let beside = |bytes| pick(&layout(vec![table(2, 77, 78, bytes), table(1, 77, 78, bytes)], last.clone()), &options);
-    assert_eq!((beside(100), beside(99)), (Some(Plan::Move(1, LAST_LEVEL)), merge(&[1, 2, 18], LAST_LEVEL)));
+    assert_eq!(
+        (beside(100), beside(99)),
+        (Some(Plan::Move { id: 1, level: LAST_LEVEL }), merge(&[1, 2, 18], LAST_LEVEL))
+    );
 }
 
 #[test]
@@ -144,7 +150,10 @@ fn an_expensive_merge_waits_for_more_flushes_until_that_has_a_cost() {
     assert!(merges(2, 25_000, 0, &options), "the merge is cheap");
     assert!(merges(2, 1_000, 1_000, &options), "scans pay for the wait");
     assert!(merges(2, 1_000, 0, &PickerOptions { idle: true, ..options.clone() }), "no flush will follow");
-    assert!(merges(2, 1_000, 0, &PickerOptions { bytes_max: 60_000, ..options.clone() }), "a larger merge may not fit");
+    assert!(
+        merges(2, 1_000, 0, &PickerOptions { limit: MergeLimit::DiskSpace(60_000), ..options.clone() }),
+        "a larger merge may not fit"
+    );
 }
 
 #[test]
@@ -166,7 +175,7 @@ fn a_backlog_in_level_0_does_not_let_the_base_level_grow_without_limit() {
     let target_of = |base_bytes| {
         let mut s = layout((100..200).rev().map(|id| table(id, 1, 9, 10)).collect(), vec![table(1, 1, 9, 5000)]);
         s.levels[LEVELS - 2] = vec![table(2, 1, 9, base_bytes)];
-        let Some(Plan::Merge(_, to)) = pick(&s, &options()) else { panic!("no merge") };
+        let Some(Plan::Merge { level: to, .. }) = pick(&s, &options()) else { panic!("no merge") };
         to
     };
     assert_eq!([900, 1100, 9000].map(target_of), [LAST_LEVEL - 1, LAST_LEVEL, LAST_LEVEL]);
@@ -181,25 +190,29 @@ fn a_damaged_table_only_blocks_merges_that_need_it() {
     let s = layout(vec![table(3, 1, 1, 10), table(2, 51, 52, 10), table(1, 1, 1, 100)], s.levels[LEVELS - 1].clone());
     assert_eq!(pick(&s, &options), merge(&[2, 3], 0), "the large table stays");
     let s = layout(vec![table(2, 51, 52, 10), table(1, 51, 51, 10)], s.levels[LEVELS - 1].clone());
-    assert!(matches!(pick(&s, &options), Some(Plan::Merge(ids, _)) if !ids.contains(&11)));
+    assert!(matches!(pick(&s, &options), Some(Plan::Merge { ids, .. }) if !ids.contains(&11)));
 }
 
 #[test]
 fn a_smaller_merge_is_selected_if_the_disk_is_nearly_full() {
     let last = vec![table(11, 1, 5, 400), table(12, 20, 25, 400), table(13, 40, 60, 5_000)];
     let s = layout(vec![table(3, 4, 50, 10), table(2, 22, 23, 10), table(1, 1, 2, 10)], last);
-    let at = |bytes_max| pick(&s, &PickerOptions { bytes_max, base_bytes: 10_000, ..options() });
-    assert_eq!(at(u64::MAX), Some(Plan::Merge(vec![1, 2, 3, 11, 12, 13], LAST_LEVEL)));
-    assert_eq!(at(5_829), Some(Plan::Merge(vec![1, 2, 11, 12], LAST_LEVEL)), "not the newest of level 0");
-    assert_eq!(at(819), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)));
-    assert_eq!(at(409), None, "no larger table of level 0, which would need more room");
+    let at = |limit| pick(&s, &PickerOptions { limit, base_bytes: 10_000, ..options() });
+    assert_eq!(at(MergeLimit::None), Some(Plan::Merge { ids: vec![1, 2, 3, 11, 12, 13], level: LAST_LEVEL }));
+    assert_eq!(
+        at(MergeLimit::DiskSpace(5_829)),
+        Some(Plan::Merge { ids: vec![1, 2, 11, 12], level: LAST_LEVEL }),
+        "not the newest of level 0"
+    );
+    assert_eq!(at(MergeLimit::DiskSpace(819)), Some(Plan::Merge { ids: vec![1, 11], level: LAST_LEVEL }));
+    assert_eq!(at(MergeLimit::DiskSpace(409)), None, "no larger table of level 0, which would need more room");
     // Select a merge in another level, and another table of the same level.
     let mut s = LevelLayout::default();
     s.levels[5] = vec![table(1, 1, 4, 900), table(2, 6, 9, 300)];
     s.levels[6] = vec![table(11, 2, 3, 500), table(12, 7, 8, 900)];
-    let at = |bytes_max| pick(&s, &PickerOptions { bytes_max, ..options() });
-    assert_eq!(at(u64::MAX), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)));
-    assert_eq!(at(1_300), Some(Plan::Merge(vec![2, 12], LAST_LEVEL)));
+    let at = |limit| pick(&s, &PickerOptions { limit, ..options() });
+    assert_eq!(at(MergeLimit::None), Some(Plan::Merge { ids: vec![1, 11], level: LAST_LEVEL }));
+    assert_eq!(at(MergeLimit::DiskSpace(1_300)), Some(Plan::Merge { ids: vec![2, 12], level: LAST_LEVEL }));
 }
 
 #[test]
@@ -209,7 +222,8 @@ fn useless_tables_are_deleted_without_being_read() {
     let ranges = Arc::new(FlushedRangeDeletes::of(&burier.ranges));
     let mut s = LevelLayout { ranges, ..layout(vec![burier], vec![table(1, 4, 5, 10), table(2, 6, 8, 10)]) };
     s.history = vec![TableSummary { superseded: Lsn(40), ..table(21, 1, 9, 10) }];
-    let at = |floor| pick(&s, &PickerOptions { floor: (Lsn(floor), CommitTs(floor)), ..options() });
+    let at =
+        |floor| pick(&s, &PickerOptions { floor: HistoryFloor { lsn: Lsn(floor), ts: CommitTs(floor) }, ..options() });
     assert_eq!(at(29), None);
     assert_eq!(at(30), Some(Plan::Delete(vec![1])), "the range does not cover the other table");
     assert_eq!(at(40), Some(Plan::Delete(vec![21, 1])));
@@ -223,7 +237,8 @@ fn a_covered_table_is_deleted_only_if_its_own_range_deletes_are_not_needed() {
         let newer = range(newer_start, 16, 30);
         let last = vec![table(11, 1, 5, 10), TableSummary { ranges: [own.clone()].into(), ..table(20, 10, 15, 10) }];
         let s = LevelLayout { ranges: Arc::new(FlushedRangeDeletes::of(&[own, newer])), ..layout(vec![], last) };
-        pick(&s, &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..options() }) == Some(Plan::Delete(vec![20]))
+        pick(&s, &PickerOptions { floor: HistoryFloor { lsn: Lsn(50), ts: CommitTs(50) }, ..options() })
+            == Some(Plan::Delete(vec![20]))
     };
     assert_eq!([at(6, 10), at(5, 10), at(5, 5)], [true, false, true]);
 }
@@ -233,7 +248,10 @@ fn old_range_deletes_are_merged_only_with_the_tables_that_they_touch() {
     let at = |lsns: &[u64], above: Vec<TableSummary>| {
         let ranges = lsns.iter().map(|lsn| RangeDelete { start: vec![2], end: vec![3], lsn: Lsn(*lsn) }).collect();
         let last = vec![table(11, 1, 5, 10), table(12, 10, 15, 10), TableSummary { ranges, ..table(99, 20, 25, 10) }];
-        pick(&layout(above, last), &PickerOptions { floor: (Lsn(50), CommitTs(50)), ..options() })
+        pick(
+            &layout(above, last),
+            &PickerOptions { floor: HistoryFloor { lsn: Lsn(50), ts: CommitTs(50) }, ..options() },
+        )
     };
     assert_eq!(at(&[50, 51], vec![]), merge(&[11, 99], LAST_LEVEL));
     assert_eq!(at(&[50, 51, 52], vec![]), None, "most of them would stay");
@@ -243,16 +261,23 @@ fn old_range_deletes_are_merged_only_with_the_tables_that_they_touch() {
 #[test]
 fn a_table_of_the_deepest_level_with_many_useless_entries_is_rewritten() {
     let at = |t: TableSummary, floor| {
-        pick(&layout(vec![], vec![t]), &PickerOptions { floor: (Lsn(50), CommitTs(floor)), ..options() })
+        pick(
+            &layout(vec![], vec![t]),
+            &PickerOptions { floor: HistoryFloor { lsn: Lsn(50), ts: CommitTs(floor) }, ..options() },
+        )
     };
     let full_of_deletes = TableSummary { deletes: 3, ..table(9, 1, 9, 10) };
-    assert_eq!(at(full_of_deletes.clone(), 1), Some(Plan::Merge(vec![9], LAST_LEVEL)));
+    assert_eq!(at(full_of_deletes.clone(), 1), Some(Plan::Merge { ids: vec![9], level: LAST_LEVEL }));
     let young = TableSummary { max_lsn: Lsn(51), ..full_of_deletes };
-    assert_eq!(at(young, 1), Some(Plan::Merge(vec![9], LAST_LEVEL)), "deletes at the bottom hide nothing, ever");
-    let expiring = TableSummary { expiring: 10, expiry: (100, 199), ..table(9, 1, 9, 10) };
+    assert_eq!(
+        at(young, 1),
+        Some(Plan::Merge { ids: vec![9], level: LAST_LEVEL }),
+        "deletes at the bottom hide nothing, ever"
+    );
+    let expiring = TableSummary { expiring: 10, expiry: Span { first: 100, last: 199 }, ..table(9, 1, 9, 10) };
     assert_eq!(at(TableSummary { max_lsn: Lsn(51), ..expiring.clone() }, 130), None, "older reads see them");
     assert_eq!(at(expiring.clone(), 110), None);
-    assert_eq!(at(expiring, 130), Some(Plan::Merge(vec![9], LAST_LEVEL)));
+    assert_eq!(at(expiring, 130), Some(Plan::Merge { ids: vec![9], level: LAST_LEVEL }));
 }
 
 #[test]
@@ -261,7 +286,11 @@ fn deletes_move_down_to_what_they_hide_or_are_dropped() {
     s.levels[5] =
         vec![TableSummary { deletes: 5, ..table(1, 1, 4, 10) }, TableSummary { deletes: 4, ..table(2, 6, 9, 10) }];
     s.levels[6] = vec![table(11, 2, 3, 9_000), table(12, 7, 8, 9_000)];
-    assert_eq!(pick(&s, &options()), Some(Plan::Merge(vec![1, 11], LAST_LEVEL)), "half of it is deletes");
+    assert_eq!(
+        pick(&s, &options()),
+        Some(Plan::Merge { ids: vec![1, 11], level: LAST_LEVEL }),
+        "half of it is deletes"
+    );
     s.levels[5].remove(0);
     assert_eq!(pick(&s, &options()), None);
     s.levels[5][0].wasted_steps = price(9_000) - 1;
@@ -284,20 +313,23 @@ fn a_damaged_table_does_not_block_deletes_elsewhere() {
         vec![TableSummary { deletes: 5, ..table(1, 1, 4, 10) }, TableSummary { deletes: 5, ..table(2, 6, 9, 10) }];
     s.levels[6] = vec![table(11, 2, 3, 9_000), table(12, 7, 8, 9_000)];
     let options = PickerOptions { avoid: BTreeSet::from([11]), ..options() };
-    assert_eq!(pick(&s, &options), Some(Plan::Merge(vec![2, 12], LAST_LEVEL)));
+    assert_eq!(pick(&s, &options), Some(Plan::Merge { ids: vec![2, 12], level: LAST_LEVEL }));
 }
 
 #[test]
 fn expired_entries_are_estimated_for_the_whole_range_of_times() {
     let at = |expiry, floor| {
         let t = TableSummary { expiring: 10, expiry, ..table(9, 1, 9, 10) };
-        pick(&layout(vec![], vec![t]), &PickerOptions { floor: (Lsn(50), CommitTs(floor)), ..options() })
+        pick(
+            &layout(vec![], vec![t]),
+            &PickerOptions { floor: HistoryFloor { lsn: Lsn(50), ts: CommitTs(floor) }, ..options() },
+        )
     };
-    let due = Some(Plan::Merge(vec![9], LAST_LEVEL));
-    assert_eq!(at((0, u64::MAX), 1), None);
-    assert_eq!(at((0, u64::MAX), u64::MAX / 2), due);
-    assert_eq!(at((0, u64::MAX), u64::MAX), due);
-    assert_eq!(at((u64::MAX, u64::MAX), u64::MAX), due);
+    let due = Some(Plan::Merge { ids: vec![9], level: LAST_LEVEL });
+    assert_eq!(at(Span { first: 0, last: u64::MAX }, 1), None);
+    assert_eq!(at(Span { first: 0, last: u64::MAX }, u64::MAX / 2), due);
+    assert_eq!(at(Span { first: 0, last: u64::MAX }, u64::MAX), due);
+    assert_eq!(at(Span { first: u64::MAX, last: u64::MAX }, u64::MAX), due);
 }
 
 #[test]
@@ -337,7 +369,7 @@ fn an_idle_tree_is_compacted_until_nothing_is_left_to_do() {
     let s = layout(vec![table(1, 3, 4, 300)], vec![table(11, 1, 9, 1000)]);
     assert_eq!(pick(&s, &options()), None);
     let idle = PickerOptions { idle: true, ..options() };
-    assert!(matches!(pick(&s, &idle), Some(Plan::Merge(ids, _)) if ids == [1, 11]));
+    assert!(matches!(pick(&s, &idle), Some(Plan::Merge { ids, .. }) if ids == [1, 11]));
     assert_eq!(pick(&layout(vec![table(1, 3, 4, 100)], vec![table(11, 1, 9, 1000)]), &idle), None, "little enough");
 }
 
@@ -388,7 +420,7 @@ fn keys_of(table: &TableSummary) -> impl Iterator<Item = u8> {
 }
 
 fn spans(table: &TableSummary, key: u8) -> bool {
-    (table.span().0[0]..=table.span().1[0]).contains(&key)
+    (table.span().first[0]..=table.span().last[0]).contains(&key)
 }
 
 /// Returns level, age and tables. The versions of a key must be in ascending positions from new to old.
@@ -404,19 +436,20 @@ proptest! {
         idle: bool,
         large_bytes in 0u64..400,
         avoid in proptest::collection::btree_set(1u128..404, 0..3),
-        bytes_max in prop_oneof![Just(u64::MAX), 1u64..2_000],
+        bytes_max in proptest::option::of(1u64..2_000),
     ) {
-        let options = PickerOptions { idle, large_bytes, avoid: avoid.clone(), bytes_max, ..options() };
+        let limit = bytes_max.map_or(MergeLimit::None, MergeLimit::DiskSpace);
+        let options = PickerOptions { idle, large_bytes, avoid: avoid.clone(), limit, ..options() };
         let Some(plan) = pick(&s, &options) else { return Ok(()) };
-        let is_move = matches!(plan, Plan::Move(..));
+        let is_move = matches!(plan, Plan::Move { .. });
         let (ids, to) = match plan {
-            Plan::Merge(ids, to) => (ids, usize::from(to)),
-            Plan::Move(id, to) => (vec![id], usize::from(to)),
+            Plan::Merge { ids, level: to } => (ids, usize::from(to)),
+            Plan::Move { id, level: to } => (vec![id], usize::from(to)),
             Plan::Delete(_) | Plan::MergeHistory(_) => return Ok(()),
         };
         prop_assert!(ids.iter().all(|id| !avoid.contains(id)), "a damaged table is used");
         let merged: u64 = s.tables().filter(|t| ids.contains(&t.id)).map(|t| t.bytes).sum();
-        prop_assert!(is_move || merged <= bytes_max, "{merged} bytes are merged where {bytes_max} are allowed");
+        prop_assert!(is_move || bytes_max.is_none_or(|most| merged <= most), "{merged} bytes are merged where {bytes_max:?} are allowed");
         if to == 0 {
             let at = |id: &u128| s.levels[0].iter().position(|t| t.id == *id);
             let mut at: Vec<_> = ids.iter().map(|id| at(id).unwrap()).collect();
@@ -449,8 +482,8 @@ proptest! {
             prop_assert!(round < 300, "it never settles: {s:?}");
             let Some(plan) = pick(&s, &options) else { break };
             let (ids, to) = match plan {
-                Plan::Merge(ids, to) => (ids, usize::from(to)),
-                Plan::Move(id, to) => (vec![id], usize::from(to)),
+                Plan::Merge { ids, level: to } => (ids, usize::from(to)),
+                Plan::Move { id, level: to } => (vec![id], usize::from(to)),
                 Plan::Delete(_) | Plan::MergeHistory(_) => unreachable!("no table is useless"),
             };
             let mut taken = Vec::new();
@@ -466,7 +499,7 @@ proptest! {
                 continue;
             }
             let stay = s.levels[to].clone();
-            let outputs = keys.chunk_by(|a, b| !stay.iter().any(|t| (*a..*b).contains(&t.span().0[0])));
+            let outputs = keys.chunk_by(|a, b| !stay.iter().any(|t| (*a..*b).contains(&t.span().first[0])));
             for (n, part) in (0..).zip(outputs) {
                 s.levels[to].push(sparse(1000 * (round + 1) + n, part, (bytes * part.len() as u64 / keys.len() as u64).max(1)));
             }

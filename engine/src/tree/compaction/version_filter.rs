@@ -8,12 +8,35 @@
 //!   which LSN superseded it, so reads at an older LSN need no delete to hide it.
 //! - An older version that was superseded at or below the floor is dropped, because reads below the floor are rejected.
 //! - The rewrite of a single table also drops the versions that other tables have superseded at or below the floor.
+//!
+//! # An example of history tables
+//!
+//! The tree has five versions, and is flushed up to LSN 60. A merge takes them into the deepest level, with the floor at LSN 40:
+//!
+//! | key | LSN | version | superseded at | goes |
+//! |---|---|---|---|---|
+//! | `a` | 50 | put 3 | | into a main table |
+//! | `a` | 20 | put 2 | 50 | into a history table, with LSN 50: reads from 40 to 49 need it |
+//! | `a` | 10 | put 1 | 20 | nowhere: only reads from 10 to 19 could see it |
+//! | `b` | 60 | delete | | nowhere: no main table has an older `b` to hide |
+//! | `b` | 30 | put 7 | 60 | into a history table, with LSN 60 |
+//!
+//! A read sees a version in a history table from the version's own LSN until just before the LSN that superseded it:
+//!
+//! | read at LSN | `a` | `b` | because |
+//! |---|---|---|---|
+//! | 60 | 3 | absent | a read at the flushed LSN searches only the main tables, so history costs it nothing |
+//! | 55 | 3 | 7 | the history table's `a` has ended at 50, but its `b` lasts until 60 |
+//! | 45 | 2 | 7 | the main table's `a` is too new |
+//! | 15 | | | the read fails with `HistoryGone` |
+//!
+//! When the floor reaches 60, no read can see anything in the history table, and compaction deletes the file without reading it.
 
 use std::sync::Arc;
 
 use crate::error::Result;
 use crate::fault::{Bug, planted};
-use crate::lsn::{CommitTs, Lsn};
+use crate::lsn::{HistoryFloor, Lsn};
 use crate::table::EntryRef;
 use crate::tree::flushed_ranges::FlushedRangeDeletes;
 use crate::tree::version::TreeVersion;
@@ -49,7 +72,7 @@ pub(crate) type DropCounts = [u64; 5];
 #[derive(Debug)]
 pub(in crate::tree) struct VersionFilter {
     ranges: Arc<FlushedRangeDeletes>,
-    floor: (Lsn, CommitTs),
+    floor: HistoryFloor,
     others: OtherTables,
     key: Vec<u8>,
     /// LSN of the previous version of `key`.
@@ -61,7 +84,7 @@ pub(in crate::tree) struct VersionFilter {
 impl VersionFilter {
     pub(in crate::tree) const fn new(
         ranges: Arc<FlushedRangeDeletes>,
-        floor: (Lsn, CommitTs),
+        floor: HistoryFloor,
         others: OtherTables,
     ) -> Self {
         // Keys start with a keyspace byte, so the initial, empty key equals none.
@@ -82,7 +105,7 @@ impl VersionFilter {
         let deleted = self.ranges.first_above(entry.key, entry.lsn);
         let Some(newer) = self.newer.replace(entry.lsn) else { return self.newest(entry, deleted) };
         let by = deleted.map_or(newer, |d| d.min(newer));
-        if by > self.floor.0 {
+        if by > self.floor.lsn {
             return Ok(FilterDecision::Superseded(by));
         }
         Ok(FilterDecision::Drop(if by < newer { DropReason::RangeDeleted } else { DropReason::Superseded }))
@@ -90,7 +113,7 @@ impl VersionFilter {
 
     /// Decides about the newest version of a key. `deleted` is the LSN of the earliest range delete that covers it.
     fn newest(&mut self, entry: EntryRef<'_>, deleted: Option<Lsn>) -> Result<FilterDecision> {
-        let (floor, floor_ts) = self.floor;
+        let HistoryFloor { lsn: floor, ts: floor_ts } = self.floor;
         if deleted.is_some_and(|lsn| lsn <= floor) {
             return Ok(FilterDecision::Drop(DropReason::RangeDeleted));
         }

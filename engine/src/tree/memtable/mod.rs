@@ -11,7 +11,7 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::batch::{Keyspace, Op, is_session_key, raw_ops};
 use crate::codec::Malformed;
-use crate::lsn::{CommitTs, Lsn, Position};
+use crate::lsn::{CommitTs, Lsn, Position, TimedLsn};
 use crate::table::filter::key_hash;
 use crate::table::times::CommitTimestamps;
 use crate::table::{EntryRef, FoundVersion, InternalKey, RangeDelete, is_system_key};
@@ -259,12 +259,12 @@ impl Memtable {
     }
 
     /// Returns the last pair of LSN and commit timestamp at or below `lsn`.
-    pub(crate) fn time_at(&self, lsn: Lsn) -> Option<(Lsn, CommitTs)> {
+    pub(crate) fn time_at(&self, lsn: Lsn) -> Option<TimedLsn> {
         self.read().times.last_where(|l, _| l <= lsn)
     }
 
     /// Returns the last pair of LSN and commit timestamp whose timestamp is at or below `ts`.
-    pub(crate) fn lsn_at(&self, ts: CommitTs) -> Option<(Lsn, CommitTs)> {
+    pub(crate) fn lsn_at(&self, ts: CommitTs) -> Option<TimedLsn> {
         self.read().times.last_where(|_, t| t <= ts)
     }
 

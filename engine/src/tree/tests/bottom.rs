@@ -22,7 +22,7 @@ fn bottoms(tree: &Tree) -> Vec<(usize, bool)> {
     version.levels.iter().enumerate().flat_map(of).collect()
 }
 
-const LAST: usize = manifest::LAST_LEVEL as usize;
+const LAST: usize = LAST_LEVEL as usize;
 
 #[test]
 fn a_moved_table_is_marked_after_the_manifest_changed() {

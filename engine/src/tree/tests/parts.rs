@@ -1,4 +1,4 @@
-//! Several threads merge the parts of a job, together with writes, flushes and merges of the whole tree.
+//! Several threads merge the parts of a merge, together with writes, flushes and merges of the whole tree.
 
 use std::sync::atomic::AtomicBool;
 
@@ -41,7 +41,7 @@ fn run(seed: u64) {
         }
         over.store(true, Ordering::Relaxed);
     });
-    while tree.merging().0 {
+    while tree.is_merging() {
         tree.compact(false, 1 << 20).unwrap();
     }
     for lsn in tree.history_floor().0.max(1)..=tree.applied().lsn.0 {
