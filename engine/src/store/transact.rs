@@ -341,8 +341,8 @@ mod tests {
             let more = fs.class_count(OpClass::Read) - before;
             let is_free = store.order.try_lock().is_ok();
             assert!(more == 0 || is_free, "the lock was held during {more} reads");
-            reads = reads + more;
-            locked = locked + u32::from(!is_free);
+            reads += more;
+            locked += u32::from(!is_free);
         };
         for reverse in [false, true] {
             let counted = store.transact(WriteId::default(), Epoch(0), |newest| {

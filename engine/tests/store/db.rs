@@ -222,7 +222,7 @@ impl World {
                     }
                     apply(&mut seen, change, second);
                     // Some reads follow several changes.
-                    if seen.len() % 3 > 0 {
+                    if !seen.len().is_multiple_of(3) {
                         assert_eq!(pairs(tx.prefix(""))?, alive(&seen, second));
                         assert_eq!(tx.get("a")?, seen.get(&b"a"[..]).filter(|v| v.1 >= second).map(|v| v.0.clone()));
                     }

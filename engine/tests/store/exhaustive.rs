@@ -173,7 +173,7 @@ fn after_a_full_disk_at_any_io_the_same_store_continues() {
             if !world.fatal.messages().is_empty() {
                 // A failed sync is final, whatever its cause.
                 stopped = true;
-                ended = ended + 1;
+                ended += 1;
                 break;
             }
             // The error is not permanent: the same call succeeds.

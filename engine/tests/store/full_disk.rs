@@ -346,7 +346,7 @@ fn background_threads_survive_a_full_disk() {
         let mut refused = 0;
         while refused < 50 {
             if write(thread, taken) {
-                taken = taken + 1;
+                taken += 1;
                 refused = 0;
             } else {
                 refused += 1;

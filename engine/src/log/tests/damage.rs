@@ -287,8 +287,8 @@ fn a_damaged_header_is_detected_with_any_salt() {
         let mut again = [&[0; frame::HEADER_BYTES], f.record].concat();
         frame::seal(&mut again, 0, 0x5a5a_5a5a, durable);
         bytes[at..at + len].copy_from_slice(&again);
-        at = at + len;
-        count = count + 1;
+        at += len;
+        count += 1;
     }
     assert!(count > 1, "this tests nothing");
     bytes[..88].fill(0);

@@ -229,8 +229,8 @@ impl LevelTargets {
         };
         set(last, size.max(base_bytes));
         while base > 1 && size > base_bytes {
-            base = base - 1;
-            size = size / FANOUT;
+            base -= 1;
+            size /= FANOUT;
             set(base, size);
         }
         // After the tree shrank, there can be data above the base level. Level 0 must not pass it.

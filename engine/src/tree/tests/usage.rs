@@ -51,8 +51,8 @@ pub(super) fn check(view: &View, model: &Model, what: &str) {
         }
         for (key, _, envelope) in live.iter().filter(|(key, ..)| key.starts_with(prefix.as_bytes())) {
             let (_, keys, bytes) = want.get_mut(&child(key).unwrap()).unwrap();
-            *keys = *keys + 1;
-            *bytes = *bytes + (key.len() + Value::decode(envelope).unwrap().data.len()) as u64;
+            *keys += 1;
+            *bytes += (key.len() + Value::decode(envelope).unwrap().data.len()) as u64;
         }
         let usage = view.usage(UsageQuery::new(prefix.as_bytes(), separator.as_bytes(), 100), &|| false).unwrap();
         let what = format!("{what}: {prefix:?} by {separator:?}: {usage:?}");
