@@ -355,14 +355,7 @@ impl Batch {
 /// Returns the first key after all keys with this prefix; empty if that is the end of the keyspace.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let mut end = prefix.to_vec();
-    while let Some(last) = end.pop() {
-        if let Some(next) = last.checked_add(1) {
-            end.push(next);
-            break;
-        }
-    }
-    end
+    KeyRange::prefix(prefix).end.into_encoded()
 }
 
 /// Iterates over encoded operations that are known to be valid: from a [`Batch`], or after [`check`].

@@ -123,7 +123,7 @@ impl Expiry {
         let mut reached = index_key(INDEX, now.0.saturating_add(1), b"");
         // Other kinds of system keys come before the index.
         let start = self.from.as_slice().max(&[INDEX][..]);
-        let mut due = view.scan(Keyspace::SYSTEM, KeyRange::decode(start.min(&reached), &reached), false);
+        let mut due = view.scan(Keyspace::SYSTEM, KeyRange::between(start.min(&reached), &reached), false);
         let mut written = None;
         let mut records = 0;
         while records < RECORDS {

@@ -133,15 +133,20 @@ impl KeyRange {
     /// Returns the range of all keys with a prefix.
     #[must_use]
     pub fn prefix(prefix: &[u8]) -> Self {
+        Self::from_prefix(prefix.to_vec())
+    }
+
+    /// Like [`KeyRange::prefix`], but keeps the prefix as the start instead of copying it.
+    pub(crate) fn from_prefix(prefix: Vec<u8>) -> Self {
         // The keys with the prefix `a ff ff` end before `b`. No key comes after those with the prefix `ff ff`.
-        let mut end = prefix.to_vec();
+        let mut end = prefix.clone();
         while let Some(last) = end.pop() {
             if let Some(next) = last.checked_add(1) {
                 end.push(next);
-                return Self::between(prefix.to_vec(), end);
+                return Self::between(prefix, end);
             }
         }
-        Self::starting_at(prefix.to_vec())
+        Self::starting_at(prefix)
     }
 }
 

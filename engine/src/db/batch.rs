@@ -4,11 +4,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Db;
-use crate::batch::{Batch, LimitError, prefix_end};
+use crate::batch::{Batch, Keyspace, LimitError};
 use crate::expiry::put_value;
 use crate::limits::COMMIT_TS_MAX;
 use crate::value::Value;
-use crate::{CommitTs, Lsn, Result};
+use crate::{CommitTs, KeyRange, Lsn, Result};
 
 /// Changes that become visible and durable together, or not at all. If a key occurs twice, the last change counts.
 ///
@@ -86,7 +86,7 @@ impl CheckedBatch {
     }
 
     pub(super) fn delete_prefix(&mut self, prefix: &[u8]) {
-        self.add(|batch| batch.delete_range(prefix, &prefix_end(prefix)).map(drop));
+        self.add(|batch| batch.delete_range_in(Keyspace::USER, KeyRange::prefix(prefix).borrowed()).map(drop));
     }
 
     fn add(&mut self, change: impl FnOnce(&mut Batch) -> std::result::Result<(), LimitError>) {

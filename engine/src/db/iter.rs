@@ -4,10 +4,10 @@ use std::fmt;
 use std::iter::FusedIterator;
 use std::ops::{Bound, RangeBounds};
 
-use crate::batch::{Keyspace, prefix_end};
+use crate::batch::Keyspace;
 use crate::tree::{Scan, View};
 use crate::value::Value;
-use crate::{KeyRange, Result};
+use crate::{KeyBound, KeyRange, Result};
 
 /// A key with its value.
 #[derive(Clone, PartialEq, Eq)]
@@ -79,9 +79,7 @@ impl From<EntryRef<'_>> for Entry {
 #[must_use = "an iterator reads nothing until it is used"]
 pub struct Iter {
     view: View,
-    start: Vec<u8>,
-    /// The exclusive end of the range, or empty if it has none.
-    end: Vec<u8>,
+    keys: KeyRange,
     /// Each scan starts when its end is first used.
     front: Option<Scan>,
     back: Option<Scan>,
@@ -89,8 +87,12 @@ pub struct Iter {
 }
 
 impl Iter {
+    fn new(view: View, keys: KeyRange) -> Self {
+        Self { view, is_done: keys.is_empty(), keys, front: None, back: None }
+    }
+
     pub(super) fn prefix(view: View, prefix: &[u8]) -> Self {
-        Self { view, start: prefix.to_vec(), end: prefix_end(prefix), front: None, back: None, is_done: false }
+        Self::new(view, KeyRange::prefix(prefix))
     }
 
     pub(super) fn range<K: AsRef<[u8]>>(view: View, range: &impl RangeBounds<K>) -> Self {
@@ -101,12 +103,11 @@ impl Iter {
             Bound::Unbounded => Vec::new(),
         };
         let end = match range.end_bound() {
-            Bound::Included(key) => Some(after(key)),
-            Bound::Excluded(key) => Some(key.as_ref().to_vec()),
-            Bound::Unbounded => None,
+            Bound::Included(key) => KeyBound::Key(after(key)),
+            Bound::Excluded(key) => KeyBound::Key(key.as_ref().to_vec()),
+            Bound::Unbounded => KeyBound::End,
         };
-        let is_done = end.as_ref().is_some_and(|end| *end <= start);
-        Self { view, start, end: end.unwrap_or_default(), front: None, back: None, is_done }
+        Self::new(view, KeyRange { start, end })
     }
 
     /// [`Iterator::next`] without the copy, for long scans.
@@ -121,8 +122,7 @@ impl Iter {
             return Ok(None);
         }
         let (own, other) = if reverse { (&mut self.back, &self.front) } else { (&mut self.front, &self.back) };
-        let scan = own
-            .get_or_insert_with(|| self.view.scan(Keyspace::USER, KeyRange::decode(&self.start, &self.end), reverse));
+        let scan = own.get_or_insert_with(|| self.view.scan(Keyspace::USER, self.keys.borrowed(), reverse));
         let Some(entry) = scan.next_entry()? else { return Ok(None) };
         // Both scans read the same keys, so they meet at one.
         if other.as_ref().is_some_and(|other| other.last_key() == entry.key) {

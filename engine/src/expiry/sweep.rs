@@ -84,7 +84,7 @@ impl IndexSweep {
             SweepPass { start: first, end: successor(&last?.key), lsn: view.lsn(), writes }
         };
         let mut entries =
-            view.scan(Keyspace::SYSTEM, KeyRange::decode(pass.start.as_slice().min(&pass.end), &pass.end), false);
+            view.scan(Keyspace::SYSTEM, KeyRange::between(pass.start.as_slice().min(&pass.end), &pass.end), false);
         let mut stale = Vec::new();
         let mut bytes = 0;
         let count =

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::codec::Malformed;
 use crate::error::Result;
 use crate::lsn::Lsn;
+use crate::{KeyBound, KeyRange};
 
 use super::block::{Block, HEAD};
 use super::budget::{self, BYTES_PER_STEP};
@@ -19,7 +20,7 @@ use super::large_reads::{self, LARGE_BYTES};
 use super::meta_cache::MetaBlockRef;
 use super::read_ahead::{READ_AHEAD_BYTES, ReadAhead};
 use super::reader::Table;
-use super::{EntryRef, KeyBounds, transaction_reads};
+use super::{EntryRef, transaction_reads};
 
 /// Number of blocks to look up at once in an index that is not pinned: at first, and at most.
 const LOOKUP_FIRST: usize = 8;
@@ -48,7 +49,7 @@ enum NextBlock {
 #[derive(Debug)]
 pub(crate) struct TableCursor {
     table: Arc<Table>,
-    bounds: Arc<KeyBounds>,
+    bounds: Arc<KeyRange>,
     reverse: bool,
     cache_policy: CachePolicy,
     /// The block after those in `ahead`.
@@ -74,7 +75,7 @@ pub(crate) struct TableCursor {
 
 impl TableCursor {
     /// Creates a cursor before the first entry. Call [`TableCursor::advance`] next.
-    pub(crate) fn new(table: Arc<Table>, bounds: Arc<KeyBounds>, reverse: bool, cache_policy: CachePolicy) -> Self {
+    pub(crate) fn new(table: Arc<Table>, bounds: Arc<KeyRange>, reverse: bool, cache_policy: CachePolicy) -> Self {
         Self {
             table,
             bounds,
@@ -148,17 +149,28 @@ impl TableCursor {
         self.valid && self.at < self.end && self.read_entry() == Ok(true)
     }
 
-    /// Skips entries, see [`KeyBounds::after_seek`]. `to` must be beyond the current entry. Call [`TableCursor::advance`] next.
-    pub(crate) fn seek(&mut self, to: &[u8]) -> Result<()> {
+    /// Skips the keys below `to`, or in reverse the others. `to` must be beyond the current entry, so only a forward cursor can seek to
+    /// the end of all keys. Call [`TableCursor::advance`] next.
+    pub(crate) fn seek(&mut self, to: KeyBound<&[u8]>) -> Result<()> {
         self.valid = false;
-        let Some(bounds) = self.bounds.after_seek(to, self.reverse) else {
+        let KeyBound::Key(to) = to else {
             self.continue_at(NextBlock::None);
             return Ok(());
         };
-        self.bounds = bounds;
+        let bounds = self.bounds.borrowed();
+        let left = if self.reverse { KeyRange::between(bounds.start, to) } else { KeyRange { start: to, ..bounds } };
+        if left.is_empty() {
+            self.continue_at(NextBlock::None);
+            return Ok(());
+        }
+        self.bounds = Arc::new(left.to_vec());
         if let Some(block) = &self.block {
             let slot = block.lower_bound(to).map_err(|m| self.table.damaged(self.handle.offset, m))?;
-            (self.at, self.end) = if self.reverse { (self.at, slot.min(self.end)) } else { (slot, self.end) };
+            if self.reverse {
+                self.end = slot.min(self.end);
+            } else {
+                self.at = slot;
+            }
         }
         if self.at >= self.end {
             self.continue_at(NextBlock::First);
@@ -216,8 +228,11 @@ impl TableCursor {
         // The block may come from the cache, but the caller copies it.
         large_reads::reserve(bytes)?;
         let damaged = |m| self.table.damaged(step.handle.offset, m);
-        let at = block.lower_bound(&self.bounds.low).map_err(damaged)?;
-        let end = if step.last { block.lower_bound(&self.bounds.high).map_err(damaged)? } else { block.len() };
+        let at = block.lower_bound(&self.bounds.start).map_err(damaged)?;
+        let end = match &self.bounds.end {
+            KeyBound::Key(end) if step.last => block.lower_bound(end).map_err(damaged)?,
+            _ => block.len(),
+        };
         self.at = at;
         self.end = end;
         self.key.clear();
@@ -237,13 +252,14 @@ impl TableCursor {
         }
         let index = self.table.index_for(self.cache_policy)?;
         let most = if matches!(index, MetaBlockRef::Pinned(_)) { 1 } else { self.lookup_count };
-        let (first, mut next) = self.step_in(&index, self.next_block);
+        let first = self.step_in(&index, self.next_block);
+        let mut next = first.map_or(NextBlock::None, |step| self.block_after(step));
         let mut ahead = std::mem::take(&mut self.ahead);
         while ahead.len() + 1 < most
-            && let (Some(step), after) = self.step_in(&index, next)
+            && let Some(step) = self.step_in(&index, next)
         {
             ahead.push(step);
-            next = after;
+            next = self.block_after(step);
         }
         drop(index);
         ahead.reverse();
@@ -256,34 +272,33 @@ impl TableCursor {
         Ok(first)
     }
 
-    /// Looks up the block `next` in the index. Returns it with the one after it, or `None` at the end of the range.
-    fn step_in(&self, index: &Index, next: NextBlock) -> (Option<BlockStep>, NextBlock) {
-        let low = &self.bounds.low;
-        let high = &self.bounds.high;
+    /// Looks up the block `next` in the index. Returns `None` at the end of the range.
+    fn step_in(&self, index: &Index, next: NextBlock) -> Option<BlockStep> {
+        let KeyRange { start, end } = self.bounds.borrowed();
         let number = match next {
             NextBlock::At(number) => number,
-            NextBlock::First if !self.reverse => index.find(low),
-            NextBlock::First if high.is_empty() => index.len().saturating_sub(1),
-            NextBlock::First => index.find(high).min(index.len().saturating_sub(1)),
-            NextBlock::None => return (None, NextBlock::None),
+            NextBlock::First if self.reverse => index.find_bound(end).min(index.len().saturating_sub(1)),
+            NextBlock::First => index.find(start),
+            NextBlock::None => return None,
         };
-        let Some(handle) = index.place(number) else { return (None, NextBlock::None) };
+        let handle = index.place(number)?;
+        let reaches_end = |block: usize| end.key().is_some_and(|end| index.reaches(block, end));
         // Keys increase from block to block, so all further blocks are out of range too.
-        let before = number.checked_sub(1);
-        let beyond = if self.reverse {
-            !index.reaches(number, low)
-        } else {
-            !high.is_empty() && before.is_some_and(|b| index.reaches(b, high))
-        };
-        if beyond {
-            return (None, NextBlock::None);
+        let is_beyond =
+            if self.reverse { !index.reaches(number, start) } else { number.checked_sub(1).is_some_and(reaches_end) };
+        if is_beyond {
+            return None;
         }
-        let after = match before {
-            _ if !self.reverse => NextBlock::At(number + 1),
-            Some(before) => NextBlock::At(before),
-            None => NextBlock::None,
-        };
-        (Some(BlockStep { number, handle, last: !high.is_empty() && index.reaches(number, high) }), after)
+        Some(BlockStep { number, handle, last: reaches_end(number) })
+    }
+
+    /// Returns the block that follows in the direction of the cursor.
+    fn block_after(&self, step: BlockStep) -> NextBlock {
+        if self.reverse {
+            step.number.checked_sub(1).map_or(NextBlock::None, NextBlock::At)
+        } else {
+            NextBlock::At(step.number + 1)
+        }
     }
 
     /// Returns the file offset up to which the cursor has read ahead.
@@ -328,8 +343,8 @@ impl TableCursor {
         };
         let read = match self.table.pinned_index() {
             Some(index) => {
-                let high = &self.bounds.high;
-                let within = |n: &usize| high.is_empty() || !index.reaches(n - 1, high);
+                let end = self.bounds.end.key();
+                let within = |n: &usize| end.is_none_or(|end| !index.reaches(n - 1, end));
                 let next = (step.number + 1..index.len()).take_while(within).filter_map(|n| index.place(n));
                 self.table.read_ahead(&mut self.read_ahead, step.handle, next, bytes)
             }

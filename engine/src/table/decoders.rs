@@ -20,7 +20,8 @@ use super::index::{Index, IndexBuilder};
 use super::reader::Table;
 use super::superseded::SupersededVersion;
 use super::times::CommitTimestamps;
-use super::{EntryRef, GetCounts, KeyBounds, RangeDelete, Span, parse_table_name, table_name, verify_table};
+use super::{EntryRef, GetCounts, RangeDelete, Span, parse_table_name, table_name, verify_table};
+use crate::KeyRange;
 use crate::codec::Cursor;
 use crate::decoder::{Decoder, twice, with_checksum};
 use crate::fs::sim::SimFs;
@@ -77,7 +78,7 @@ fn read_all(fs: &Arc<dyn Fs>, path: &Path) {
     }
     let _ = table.lsn_at(p.max_ts);
     for (reverse, cache_policy) in [(false, CachePolicy::Keep), (true, CachePolicy::Bypass)] {
-        let mut cursor = TableCursor::new(Arc::clone(&table), KeyBounds::all(), reverse, cache_policy);
+        let mut cursor = TableCursor::new(Arc::clone(&table), Arc::new(KeyRange::all()), reverse, cache_policy);
         // A damaged index can refer to the same small block many times.
         for _ in 0..10_000 {
             if !matches!(cursor.advance(), Ok(true)) {
@@ -243,7 +244,8 @@ fn ranges(bytes: &[u8]) -> bool {
 }
 
 fn some_ranges() -> Vec<RangeDelete> {
-    let range = |start: &[u8], end: &[u8], lsn| RangeDelete { start: start.to_vec(), end: end.to_vec(), lsn: Lsn(lsn) };
+    let range =
+        |start: &[u8], end: &[u8], lsn| RangeDelete { keys: KeyRange::decode(start, end).to_vec(), lsn: Lsn(lsn) };
     vec![range(b"\x01a", b"\x01b", 77), range(b"\x01x", b"", 300)]
 }
 

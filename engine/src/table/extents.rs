@@ -11,7 +11,7 @@ use super::format::{
     BlockHandle, BlockKind, FOOTER_BYTES, Footer, FooterError, Properties, VERSION, decode_ranges, take_section,
 };
 use super::index::Index;
-use super::{below_end, internal_key, internal_prefix_end};
+use super::internal_prefix;
 
 /// The answer of [`extents_for_prefix`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,8 +51,7 @@ pub fn extents_for_prefix(path: &Path, bytes: u64, parts: &[(u64, &[u8])], prefi
 
 impl KnownExtents<'_> {
     fn needed(&self, prefix: &[u8]) -> std::result::Result<Vec<BlockHandle>, Stop> {
-        let low = internal_key(Keyspace::USER, prefix);
-        let high = internal_prefix_end(Keyspace::USER, prefix);
+        let keys = internal_prefix(Keyspace::USER, prefix);
         let end = BlockHandle { offset: self.bytes.saturating_sub(FOOTER_BYTES as u64), len: FOOTER_BYTES as u64 };
         let Footer { id, properties: properties_at } = Footer::decode(self.read(end)?).map_err(|e| match e {
             FooterError::Malformed(m) => self.damaged(end, m),
@@ -61,18 +60,18 @@ impl KnownExtents<'_> {
             }
         })?;
         let properties = self.section(properties_at, id, BlockKind::Properties, Properties::decode)?;
-        let has_keys = properties.entries > 0 && low <= properties.max_key && below_end(&properties.min_key, &high);
-        if has_keys && low <= properties.min_key && below_end(&properties.max_key, &high) {
+        let has_keys = properties.overlaps(&keys);
+        if has_keys && keys.contains(&properties.min_key) && keys.contains(&properties.max_key) {
             return Ok(vec![BlockHandle { offset: 0, len: self.bytes }]);
         }
         // Range deletes can extend beyond the keys of their table.
         let ranges = self.section(properties.ranges, id, BlockKind::Ranges, decode_ranges)?;
-        if !has_keys && !ranges.iter().any(|range| below_end(&low, &range.end) && below_end(&range.start, &high)) {
+        if !has_keys && !ranges.iter().any(|range| range.keys.overlaps(keys.borrowed())) {
             return Ok(Vec::new());
         }
         let index = self.section(properties.index, id, BlockKind::Index, Index::decode)?;
-        let last = index.find(&high).min(index.len().saturating_sub(1));
-        let blocks = index.place(index.find(&low)).zip(index.place(last)).map(|(first, last)| BlockHandle {
+        let last = index.find_bound(keys.end.borrowed()).min(index.len().saturating_sub(1));
+        let blocks = index.place(index.find(&keys.start)).zip(index.place(last)).map(|(first, last)| BlockHandle {
             offset: first.offset,
             len: (last.offset + last.len).saturating_sub(first.offset),
         });

@@ -11,6 +11,7 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use crate::KeyRange;
 use crate::codec::{Cursor, Malformed, put_slice, put_varint};
 use crate::fault::{Bug, planted};
 use crate::limits::BATCH_BYTES_MAX;
@@ -209,6 +210,11 @@ pub(crate) struct Properties {
 }
 
 impl Properties {
+    /// Returns whether the table can have an entry with one of these keys.
+    pub(crate) fn overlaps(&self, keys: &KeyRange) -> bool {
+        self.entries > 0 && keys.start <= self.max_key && keys.end.is_after(&self.min_key)
+    }
+
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = vec![self.origin as u8];
         let counts = [self.entries, self.deletes, self.expiring, self.range_deletes, self.data_blocks, self.raw_bytes];
@@ -324,8 +330,8 @@ impl Footer {
 pub(super) fn encode_ranges(ranges: &[RangeDelete]) -> Vec<u8> {
     let mut out = Vec::new();
     for r in ranges {
-        put_slice(&mut out, &r.start);
-        put_slice(&mut out, &r.end);
+        put_slice(&mut out, &r.keys.start);
+        put_slice(&mut out, r.keys.end.encoded());
         put_varint(&mut out, r.lsn.0);
     }
     out
@@ -337,7 +343,7 @@ pub(super) fn decode_ranges(bytes: &[u8]) -> Result<Vec<RangeDelete>, Malformed>
     while !c.is_empty() {
         let start = c.slice(INTERNAL_KEY_MAX)?.to_vec();
         let end = c.slice(INTERNAL_KEY_MAX)?.to_vec();
-        out.push(RangeDelete { start, end, lsn: Lsn(c.varint()?) });
+        out.push(RangeDelete { keys: KeyRange::decode(start, end), lsn: Lsn(c.varint()?) });
     }
     Ok(out)
 }

@@ -11,6 +11,7 @@
 
 use std::cmp::Ordering;
 
+use crate::KeyBound;
 use crate::codec::{Cursor, Malformed, put_slice, put_varint};
 
 use super::block::{HEAD, INTERNAL_KEY_MAX, head_of};
@@ -204,6 +205,11 @@ impl Index {
         let from = self.offsets.get(block)?;
         let to = self.offsets.get(block + 1)?;
         Some(BlockHandle { offset: from, len: to - from })
+    }
+
+    /// As [`Index::find`], for the end of a range.
+    pub(super) fn find_bound(&self, end: KeyBound<&[u8]>) -> usize {
+        end.key().map_or(self.len(), |end| self.find(end))
     }
 
     /// Returns the first block that may contain `key` or a higher key, or `len()` if there is none.

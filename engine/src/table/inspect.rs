@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::KeyRange;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::fs::Fs;
@@ -15,7 +16,7 @@ use super::cursor::TableCursor;
 use super::format::{BlockHandle, FOOTER_BYTES, FRAME_BYTES, Origin, VERSION};
 use super::reader::Table;
 use super::superseded::SupersededVersion;
-use super::{KeyBounds, Span, internal_end, internal_key};
+use super::{Span, internal_range};
 
 /// What created a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,8 +192,8 @@ impl TableView {
     #[must_use]
     pub fn ranges(&self) -> Vec<RangeView> {
         let view = |r: &super::RangeDelete| RangeView {
-            start: spaced(&r.start),
-            end: (!r.end.is_empty()).then(|| spaced(&r.end)),
+            start: spaced(&r.keys.start),
+            end: r.keys.end.key().map(spaced),
             lsn: r.lsn,
         };
         self.0.ranges().iter().map(view).collect()
@@ -230,13 +231,11 @@ impl TableView {
     #[must_use]
     pub fn entries(&self, range: Option<(Keyspace, Range<&[u8]>)>) -> Entries {
         let bounds = match range {
-            Some((space, r)) => {
-                KeyBounds::new(internal_key(space, r.start), internal_end(space, crate::KeyBound::decode(r.end)))
-            }
-            None => KeyBounds::all(),
+            Some((space, r)) => internal_range(space, KeyRange::decode(r.start, r.end)),
+            None => KeyRange::all(),
         };
         let history = self.0.properties().origin == Origin::History;
-        Entries { cursor: TableCursor::new(Arc::clone(&self.0), bounds, false, CachePolicy::Bypass), history }
+        Entries { cursor: TableCursor::new(Arc::clone(&self.0), Arc::new(bounds), false, CachePolicy::Bypass), history }
     }
 }
 

@@ -15,10 +15,10 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::KeyBound;
 use crate::batch::Keyspace;
 use crate::codec::Malformed;
 use crate::lsn::Lsn;
+use crate::{KeyBound, KeyRange};
 
 use block::Block;
 use superseded::SupersededVersion;
@@ -102,31 +102,6 @@ pub(crate) struct EntryRef<'a> {
     pub(crate) value: Option<&'a [u8]>,
 }
 
-/// The keys in `low..high`. An empty `high` means that there is no upper bound.
-#[derive(Debug, Default)]
-pub(crate) struct KeyBounds {
-    pub(crate) low: Vec<u8>,
-    pub(crate) high: Vec<u8>,
-}
-
-impl KeyBounds {
-    pub(crate) fn new(low: Vec<u8>, high: Vec<u8>) -> Arc<Self> {
-        Arc::new(Self { low, high })
-    }
-
-    /// Returns bounds that include all keys.
-    pub(crate) fn all() -> Arc<Self> {
-        Arc::default()
-    }
-
-    /// Returns the keys that a cursor has left after a seek: those from `to` on, or in reverse those below it. Returns `None` if
-    /// there are none. An empty `to` is beyond all keys.
-    pub(crate) fn after_seek(&self, to: &[u8], reverse: bool) -> Option<Arc<Self>> {
-        let (low, high) = if reverse { (&*self.low, to) } else { (to, &*self.high) };
-        (!to.is_empty() && below_end(low, high)).then(|| Self::new(low.to_vec(), high.to_vec()))
-    }
-}
-
 /// The lowest and the highest of some values. Unlike a range, it includes both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Span<T> {
@@ -197,24 +172,12 @@ impl FoundVersion {
     }
 }
 
-/// Deletes the keys in `start..end` with all versions older than `lsn`. Both bounds start with the keyspace byte. An
-/// empty `end` means that there is no upper bound.
+/// Deletes all versions of some keys that are older than `lsn`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RangeDelete {
-    pub(crate) start: Vec<u8>,
-    pub(crate) end: Vec<u8>,
+pub(crate) struct RangeDelete<K = Vec<u8>> {
+    /// These keys start with their keyspace byte.
+    pub(crate) keys: KeyRange<K>,
     pub(crate) lsn: Lsn,
-}
-
-impl RangeDelete {
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        self.start.as_slice() <= key && below_end(key, &self.end)
-    }
-}
-
-/// Whether `key` is below the exclusive bound `end`. An empty bound is above every key.
-pub(crate) fn below_end(key: &[u8], end: &[u8]) -> bool {
-    end.is_empty() || key < end
 }
 
 /// Returns the first sixteen bytes of a key as a number, padded with zeros. A higher key never has a lower number.
@@ -271,24 +234,18 @@ pub(crate) fn internal_key(keyspace: Keyspace, key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns the exclusive upper bound of a range.
-pub(crate) fn internal_end(keyspace: Keyspace, end: KeyBound<&[u8]>) -> Vec<u8> {
-    if let KeyBound::Key(end) = end {
-        return internal_key(keyspace, end);
-    }
-    keyspace.0.checked_add(1).map(|next| vec![next]).unwrap_or_default()
+/// Returns a range of one keyspace, with the keyspace byte in front of its keys.
+pub(crate) fn internal_range(keyspace: Keyspace, range: KeyRange<&[u8]>) -> KeyRange {
+    let start = internal_key(keyspace, range.start);
+    let end = match range.end {
+        KeyBound::Key(end) => KeyBound::Key(internal_key(keyspace, end)),
+        // A keyspace ends where the next one starts.
+        KeyBound::End => keyspace.0.checked_add(1).map_or(KeyBound::End, |next| KeyBound::Key(vec![next])),
+    };
+    KeyRange { start, end }
 }
 
-/// Returns the exclusive upper bound of all keys with this prefix.
-pub(crate) fn internal_prefix_end(keyspace: Keyspace, prefix: &[u8]) -> Vec<u8> {
-    // The bound of `a ff ff` is `b`. If the prefix is empty or has only `ff` bytes, the bound is the end of the
-    // keyspace.
-    let Some(at) = prefix.iter().rposition(|byte| *byte < u8::MAX) else {
-        return internal_end(keyspace, KeyBound::End);
-    };
-    let mut end = internal_key(keyspace, prefix.get(..=at).unwrap_or(prefix));
-    if let Some(last) = end.last_mut() {
-        *last = last.saturating_add(1);
-    }
-    end
+/// Like [`internal_range`], for all keys with a prefix.
+pub(crate) fn internal_prefix(keyspace: Keyspace, prefix: &[u8]) -> KeyRange {
+    KeyRange::from_prefix(internal_key(keyspace, prefix))
 }

@@ -2,14 +2,15 @@
 
 use std::ops::Range;
 
+use crate::KeyRange;
 use crate::error::Result;
 
+use super::EntryRef;
 use super::cache::CachePolicy;
 use super::format::BlockHandle;
 use super::index::Index;
 use super::meta_cache::MetaBlockRef;
 use super::reader::Table;
-use super::{EntryRef, KeyBounds};
 
 /// A key that separates two blocks of a table, and need not exist in it. Samples are ordered by their keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,9 +28,9 @@ pub(crate) struct DataBlocks<'a> {
 
 impl DataBlocks<'_> {
     /// Returns the blocks that can have keys within the bounds. Only the first and the last of them can have other keys.
-    pub(crate) fn within(&self, bounds: &KeyBounds) -> Range<usize> {
-        let last = if bounds.high.is_empty() { self.index.len() } else { self.index.find(&bounds.high) };
-        self.index.find(&bounds.low)..last + 1
+    pub(crate) fn within(&self, bounds: &KeyRange) -> Range<usize> {
+        let last = self.index.find_bound(bounds.end.borrowed());
+        self.index.find(&bounds.start)..last + 1
     }
 
     /// Returns the size of these blocks in the file. Those beyond the last one have none.

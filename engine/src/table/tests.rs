@@ -14,7 +14,8 @@ use super::format::{FOOTER_BYTES, Origin};
 use super::reader::Table;
 use super::testing::{Item, StoredOp, collect, owned};
 use super::times::CommitTimestamps;
-use super::{EntryRef, FoundVersion, GetCounts, KeyBounds, RangeDelete, TableFile, table_name, verify_table};
+use super::{EntryRef, FoundVersion, GetCounts, RangeDelete, TableFile, table_name, verify_table};
+use crate::KeyRange;
 use crate::error::Error;
 use crate::fs::Fs;
 use crate::fs::os::OsFs;
@@ -52,7 +53,7 @@ fn build(dir: &Path, items: &[Item]) -> (PathBuf, TableFile) {
     items.iter().for_each(|i| b.add(i.entry()).unwrap());
     let mut times = CommitTimestamps::default();
     (1..=400).for_each(|n| times.push(Lsn(n), CommitTs(n * 10)).unwrap());
-    let ranges = [RangeDelete { start: b"\x01a".to_vec(), end: b"\x01b".to_vec(), lsn: Lsn(77) }];
+    let ranges = [RangeDelete { keys: KeyRange::between(b"\x01a".to_vec(), b"\x01b".to_vec()), lsn: Lsn(77) }];
     let file = b.finish(&ranges, &times, CommitTs(4000)).unwrap();
     (dir.join(table_name(ID)), file)
 }
@@ -70,7 +71,7 @@ fn read_all(table: &Arc<Table>, low: &[u8], high: &[u8], reverse: bool) -> Resul
         .map(|cache_policy| {
             collect(TableCursor::new(
                 Arc::clone(table),
-                KeyBounds::new(low.to_vec(), high.to_vec()),
+                Arc::new(KeyRange::decode(low, high).to_vec()),
                 reverse,
                 cache_policy,
             ))
@@ -152,7 +153,7 @@ fn bounds_limit_cursors_in_both_directions() {
     for low in &bounds {
         for high in bounds.iter().step_by(3).chain([&Vec::new(), &b"\x01key-000055".to_vec()]) {
             let mut want: Vec<Item> =
-                items.iter().filter(|i| i.key >= *low && super::below_end(&i.key, high)).cloned().collect();
+                items.iter().filter(|i| i.key >= *low && (high.is_empty() || i.key < *high)).cloned().collect();
             assert_eq!(read_all(&table, low, high, false).unwrap(), want);
             want.reverse();
             assert_eq!(read_all(&table, low, high, true).unwrap(), want);
@@ -294,15 +295,15 @@ fn only_a_long_scan_reads_ahead() {
     let reads = || sim.class_count(OpClass::Read);
     let cursor = |bounds| TableCursor::new(Arc::clone(&table), bounds, false, CachePolicy::Keep);
     let before = reads();
-    let mut short = cursor(KeyBounds::all());
+    let mut short = cursor(Arc::new(KeyRange::all()));
     (0..4).for_each(|_| assert!(short.advance().unwrap()));
     assert_eq!(reads() - before, 1, "one block contains these");
     let before = reads();
-    assert_eq!(collect(cursor(KeyBounds::all())).unwrap(), all);
+    assert_eq!(collect(cursor(Arc::new(KeyRange::all()))).unwrap(), all);
     let took = reads() - before;
     assert!(blocks > 300 && took < 30, "{took} reads of {blocks} blocks");
     let before = reads();
-    assert_eq!(collect(cursor(KeyBounds::all())).unwrap(), all);
+    assert_eq!(collect(cursor(Arc::new(KeyRange::all()))).unwrap(), all);
     assert_eq!(reads(), before, "all blocks were in the cache");
 }
 
@@ -316,8 +317,12 @@ fn a_scan_does_not_read_ahead_past_its_end() {
         let high = all[end].key.clone();
         let wanted = all.iter().filter(|i| i.key < high).count();
         let last = index.place(index.find(&high)).unwrap();
-        let mut cursor =
-            TableCursor::new(Arc::clone(&table), KeyBounds::new(Vec::new(), high), false, CachePolicy::Keep);
+        let mut cursor = TableCursor::new(
+            Arc::clone(&table),
+            Arc::new(KeyRange::between(Vec::new(), high)),
+            false,
+            CachePolicy::Keep,
+        );
         let mut found = 0;
         let mut read_to = 0;
         while cursor.advance().unwrap() {
@@ -340,7 +345,7 @@ fn an_error_while_reading_ahead_does_not_fail_a_scan() {
         table.index().unwrap();
         sim.fail_nth(OpClass::Read, nth, FaultKind::Eio);
         let before = sim.class_count(OpClass::Read);
-        let got = collect(TableCursor::new(table, KeyBounds::all(), false, CachePolicy::Keep));
+        let got = collect(TableCursor::new(table, Arc::new(KeyRange::all()), false, CachePolicy::Keep));
         match got {
             Ok(got) => assert_eq!(got, all, "read {nth}"),
             Err(e) => {

@@ -10,7 +10,7 @@ use crate::KeyRange;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn, TimedLsn};
-use crate::table::{KeyBounds, internal_end, internal_key, successor};
+use crate::table::{internal_range, successor};
 
 use super::merge_cursor::MergeCursor;
 use super::version::TreeVersion;
@@ -49,7 +49,7 @@ impl View {
     /// did not exist or had expired may be missing. At or below it, only the newest change of a key may be left.
     #[must_use]
     pub fn changes(&self, keyspace: Keyspace, range: KeyRange<&[u8]>) -> Changes {
-        let bounds = KeyBounds::new(internal_key(keyspace, range.start), internal_end(keyspace, range.end));
+        let bounds = Arc::new(internal_range(keyspace, range));
         let merge = self.version().merge_all(&bounds, self.lsn());
         let version = Arc::clone(self.version());
         // Keys start with a keyspace byte, so the initial, empty key equals none.

@@ -16,8 +16,8 @@ use crate::error::{Error, Result};
 use crate::lsn::{CommitTs, HistoryFloor, Lsn};
 use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
+use crate::table::internal_prefix;
 use crate::table::reader::Table;
-use crate::table::{KeyBounds, internal_key, internal_prefix_end};
 
 /// Maximum number of tables that are sampled at once. Their filters must fit into memory.
 const SAMPLED_MAX: usize = 64;
@@ -53,7 +53,7 @@ impl Tree {
     /// Reads the blocks of a table that a scan of a prefix reads, and so verifies their checksums.
     pub(crate) fn verify_prefix(&self, id: u128, prefix: &[u8]) -> Result<()> {
         let Some(table) = self.version().tables().find(|t| t.id() == id).cloned() else { return Ok(()) };
-        let bounds = KeyBounds::new(internal_key(Keyspace::USER, prefix), internal_prefix_end(Keyspace::USER, prefix));
+        let bounds = Arc::new(internal_prefix(Keyspace::USER, prefix));
         let mut cursor = TableCursor::new(table, bounds, false, CachePolicy::Keep);
         while cursor.advance()? {}
         Ok(())

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use crate::KeyRange;
 use crate::lsn::Lsn;
 use crate::table::RangeDelete;
 use crate::table::reader::Table;
@@ -83,10 +84,11 @@ impl FlushedRangeDeletes {
         self.tiers.iter().filter(|tier| tier.last > lsn).find_map(|tier| tier.index.first_above(key, lsn))
     }
 
-    /// Returns whether range deletes with LSNs above `above`, and at most `at`, cover all keys in `start..end`.
-    pub(crate) fn covers(&self, start: &[u8], end: &[u8], above: Lsn, at: Lsn) -> bool {
+    /// Returns whether range deletes with LSNs above `above`, and at most `at`, cover all these keys.
+    pub(crate) fn covers(&self, keys: KeyRange<&[u8]>, above: Lsn, at: Lsn) -> bool {
         let covering = |key: &[u8]| self.covering_range(key, at).filter(|range| range.lsn > above);
-        let mut chain = std::iter::successors(covering(start), |range| covering(&range.end));
-        chain.any(|range| range.end.is_empty() || (!end.is_empty() && *end <= *range.end))
+        // Each range delete of the chain covers the first key after the previous one.
+        let mut chain = std::iter::successors(covering(keys.start), |range| range.keys.end.key().and_then(covering));
+        chain.any(|range| keys.end <= range.keys.end.borrowed())
     }
 }

@@ -18,9 +18,8 @@ use crate::table::filter::key_hash;
 use crate::table::large_reads::LARGE_BYTES;
 use crate::table::reader::Table;
 use crate::table::superseded::SupersededVersion;
-use crate::table::{
-    EntryRef, FoundVersion, GetCounts, KeyBounds, RangeDelete, VERSIONS_BEFORE_SEEK, below_end, key_head, successor,
-};
+use crate::table::{EntryRef, FoundVersion, GetCounts, RangeDelete, VERSIONS_BEFORE_SEEK, key_head, successor};
+use crate::{KeyBound, KeyRange};
 
 use super::memtable::{Memtable, MemtableCursor};
 
@@ -94,6 +93,7 @@ impl MergeSource {
 
     /// Skips entries up to `to`, but at most to the end of the current table.
     fn seek(&mut self, to: &[u8]) -> Result<()> {
+        let to = KeyBound::Key(to);
         match self {
             Self::Memtable(m) => m.seek(to),
             Self::Table(t) | Self::History(HistoryCursor { table: t, .. }) => t.seek(to)?,
@@ -104,7 +104,7 @@ impl MergeSource {
 
     /// Seeks beyond a range delete that covers the current entry, unless the source may have a key that was written after it.
     fn jump_over(&mut self, range: &RangeDelete, reverse: bool) -> Result<()> {
-        let to = if reverse { &range.start } else { &range.end };
+        let to = if reverse { KeyBound::Key(range.keys.start.as_slice()) } else { range.keys.end.borrowed() };
         let is_older = self.table().is_some_and(|table| is_older_than(table.properties().max_lsn, range));
         match self {
             Self::Memtable(m) if is_older_than(m.max_lsn(), range) => m.seek(to),
@@ -349,7 +349,7 @@ pub(crate) struct LevelCursor {
     /// The indexes of the tables that were not read yet.
     left: Range<usize>,
     current: Option<TableCursor>,
-    bounds: Arc<KeyBounds>,
+    bounds: Arc<KeyRange>,
     reverse: bool,
     cache_policy: CachePolicy,
 }
@@ -358,13 +358,12 @@ impl LevelCursor {
     /// Creates a cursor over `tables`, in which those without entries must come first.
     pub(crate) fn new(
         tables: &Arc<Vec<Arc<Table>>>,
-        bounds: Arc<KeyBounds>,
+        bounds: Arc<KeyRange>,
         reverse: bool,
         cache_policy: CachePolicy,
     ) -> Self {
-        let before = |t: &Arc<Table>| t.properties().entries == 0 || t.properties().max_key < bounds.low;
-        let not_behind =
-            |t: &Arc<Table>| t.properties().entries == 0 || below_end(&t.properties().min_key, &bounds.high);
+        let before = |t: &Arc<Table>| t.properties().entries == 0 || t.properties().max_key < bounds.start;
+        let not_behind = |t: &Arc<Table>| t.properties().entries == 0 || bounds.end.is_after(&t.properties().min_key);
         let from = tables.partition_point(before);
         let left = from..tables.partition_point(not_behind).max(from);
         Self { tables: Arc::clone(tables), left, current: None, bounds, reverse, cache_policy }
@@ -389,11 +388,11 @@ impl LevelCursor {
     }
 
     /// Seeks to `to` in the current table, and leaves out the following tables that the range delete covers completely.
-    fn jump_over(&mut self, range: &RangeDelete, to: &[u8]) -> Result<()> {
+    fn jump_over(&mut self, range: &RangeDelete, to: KeyBound<&[u8]>) -> Result<()> {
         let is_covered = |n: &usize| {
             let properties = self.tables.get(*n).map(|table| table.properties());
             properties.is_some_and(|p| {
-                is_older_than(p.max_lsn, range) && range.contains(&p.min_key) && range.contains(&p.max_key)
+                is_older_than(p.max_lsn, range) && range.keys.contains(&p.min_key) && range.keys.contains(&p.max_key)
             })
         };
         if self.reverse {
@@ -456,7 +455,8 @@ impl HistoryCursor {
 
     /// Seeks to the next key, and returns whether a point read finds a version of the current one.
     fn finish_key(&mut self, lsn: Lsn) -> Result<bool> {
-        self.table.seek(&if self.table.is_reverse() { self.key.clone() } else { successor(&self.key) })?;
+        let to = if self.table.is_reverse() { self.key.clone() } else { successor(&self.key) };
+        self.table.seek(KeyBound::Key(&to))?;
         self.look_up(lsn)?;
         Ok(self.hit.is_some())
     }

@@ -9,16 +9,23 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use crate::lsn::Lsn;
-use crate::table::{RangeDelete, below_end};
+use crate::table::RangeDelete;
+use crate::{KeyBound, KeyRange};
 
 /// Number of range deletes in a block. Each can add its LSN to every fragment of the block.
 const BLOCK_RANGES: usize = 256;
 
 #[derive(Clone, Debug)]
 struct Fragment<T> {
-    /// Exclusive end of the fragment. Empty if it has no upper bound.
-    end: Vec<u8>,
+    end: KeyBound,
     lsns: T,
+}
+
+impl<T> Fragment<T> {
+    /// Returns the part of the range delete at `lsn` that this fragment holds. `start` is the fragment's key in its map.
+    fn deleted_at<'a>(&'a self, start: &'a [u8], lsn: Lsn) -> RangeDelete<&'a [u8]> {
+        RangeDelete { keys: KeyRange { start, end: self.end.borrowed() }, lsn }
+    }
 }
 
 /// Fragments by their start. They do not overlap.
@@ -59,7 +66,7 @@ impl RangeDeleteIndex {
     pub(crate) fn insert(&mut self, r: &RangeDelete) {
         #[cfg(test)]
         tests::INSERTS.set(tests::INSERTS.get() + 1);
-        if !below_end(&r.start, &r.end) {
+        if r.keys.is_empty() {
             return;
         }
         self.cover(r);
@@ -73,37 +80,34 @@ impl RangeDeleteIndex {
 
     /// Replaces all fragments within the range with a single one.
     fn cover(&mut self, r: &RangeDelete) {
-        self.bytes += cut(&mut self.newest, &r.start);
-        if !r.end.is_empty() {
-            self.bytes += cut(&mut self.newest, &r.end);
-        }
-        let inside = self.newest.range::<[u8], _>((Bound::Included(r.start.as_slice()), high(&r.end)));
+        self.bytes += cut_around(&mut self.newest, &r.keys);
+        let inside = self.newest.range::<[u8], _>(r.keys.bounds());
         let inside: Vec<Vec<u8>> = inside.map(|(start, _)| start.clone()).collect();
         for start in inside {
             if let Some(f) = self.newest.remove(&start) {
                 self.bytes = self.bytes.saturating_sub(size(&start, &f));
             }
         }
-        let fragment = Fragment { end: r.end.clone(), lsns: r.lsn };
-        self.bytes += size(&r.start, &fragment);
-        self.newest.insert(r.start.clone(), fragment);
+        let fragment = Fragment { end: r.keys.end.clone(), lsns: r.lsn };
+        self.bytes += size(&r.keys.start, &fragment);
+        self.newest.insert(r.keys.start.clone(), fragment);
     }
 
     /// Returns the highest LSN, at most `at`, of a range delete that covers `key`, or `ZERO`.
     pub(crate) fn covering(&self, key: &[u8], at: Lsn) -> Lsn {
-        self.covering_fragment(key, at).map_or(Lsn::ZERO, |(_, _, lsn)| lsn)
+        self.covering_fragment(key, at).map_or(Lsn::ZERO, |found| found.lsn)
     }
 
     /// Returns a part of the range delete that [`RangeDeleteIndex::covering`] finds. It contains `key`.
     pub(crate) fn covering_range(&self, key: &[u8], at: Lsn) -> Option<RangeDelete> {
-        let (start, end, lsn) = self.covering_fragment(key, at)?;
-        Some(RangeDelete { start: start.to_vec(), end: end.to_vec(), lsn })
+        let found = self.covering_fragment(key, at)?;
+        Some(RangeDelete { keys: found.keys.to_vec(), lsn: found.lsn })
     }
 
-    fn covering_fragment(&self, key: &[u8], at: Lsn) -> Option<(&[u8], &[u8], Lsn)> {
+    fn covering_fragment(&self, key: &[u8], at: Lsn) -> Option<RangeDelete<&[u8]>> {
         let (start, newest) = find(&self.newest, key)?;
         if newest.lsns <= at {
-            return Some((start, &newest.end, newest.lsns));
+            return Some(newest.deleted_at(start, newest.lsns));
         }
         let before = self.blocks.partition_point(|b| b.first <= at);
         self.blocks.iter().take(before).rev().find_map(|b| b.at_most(key, at))
@@ -122,25 +126,22 @@ impl Block {
     fn insert(&mut self, r: &RangeDelete) -> usize {
         self.ranges += 1;
         self.last = r.lsn;
-        let mut grown = cut(&mut self.fragments, &r.start);
-        if !r.end.is_empty() {
-            grown += cut(&mut self.fragments, &r.end);
-        }
+        let mut grown = cut_around(&mut self.fragments, &r.keys);
         // Add the LSN to the existing fragments within the range, and create new ones between them.
         let mut gaps = Vec::new();
-        let mut at = Some(r.start.clone());
-        for (start, f) in self.fragments.range_mut::<[u8], _>((Bound::Included(r.start.as_slice()), high(&r.end))) {
+        let mut at = Some(r.keys.start.clone());
+        for (start, f) in self.fragments.range_mut::<[u8], _>(r.keys.bounds()) {
             if let Some(from) = at.take().filter(|a| a < start) {
-                gaps.push((from, start.clone()));
+                gaps.push(KeyRange::between(from, start.clone()));
             }
             f.lsns.push(r.lsn);
             grown += size_of::<Lsn>();
-            at = (!f.end.is_empty()).then(|| f.end.clone());
+            at = f.end.clone().into_key();
         }
-        if let Some(from) = at.filter(|a| below_end(a, &r.end)) {
-            gaps.push((from, r.end.clone()));
+        if let Some(from) = at.filter(|a| r.keys.end.is_after(a)) {
+            gaps.push(KeyRange { start: from, end: r.keys.end.clone() });
         }
-        for (start, end) in gaps {
+        for KeyRange { start, end } in gaps {
             let fragment = Fragment { end, lsns: vec![r.lsn] };
             grown += size(&start, &fragment);
             self.fragments.insert(start, fragment);
@@ -148,9 +149,10 @@ impl Block {
         grown
     }
 
-    fn at_most(&self, key: &[u8], at: Lsn) -> Option<(&[u8], &[u8], Lsn)> {
-        let (start, Fragment { end, lsns }) = find(&self.fragments, key)?;
-        Some((start, end, *lsns.get(lsns.partition_point(|l| *l <= at).checked_sub(1)?)?))
+    fn at_most(&self, key: &[u8], at: Lsn) -> Option<RangeDelete<&[u8]>> {
+        let (start, fragment) = find(&self.fragments, key)?;
+        let (visible, _) = fragment.lsns.split_at(fragment.lsns.partition_point(|l| *l <= at));
+        visible.last().map(|lsn| fragment.deleted_at(start, *lsn))
     }
 
     fn above(&self, key: &[u8], lsn: Lsn) -> Option<Lsn> {
@@ -176,11 +178,13 @@ impl HeapSize for Vec<Lsn> {
 }
 
 fn size<T: HeapSize>(start: &[u8], f: &Fragment<T>) -> usize {
-    start.len() + f.end.len() + f.lsns.bytes() + 2 * size_of::<Fragment<T>>()
+    start.len() + f.end.key().map_or(0, <[u8]>::len) + f.lsns.bytes() + 2 * size_of::<Fragment<T>>()
 }
 
-const fn high(end: &[u8]) -> Bound<&[u8]> {
-    if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
+/// Splits the fragments at both ends of a range, so that each is either within it or outside of it. Returns the number of bytes by
+/// which the memory grew.
+fn cut_around<T: HeapSize + Clone>(fragments: &mut Fragments<T>, keys: &KeyRange) -> usize {
+    cut(fragments, &keys.start) + keys.end.key().map_or(0, |end| cut(fragments, end))
 }
 
 /// Splits the fragment that contains `key`, unless it starts there. Returns the number of bytes by which the memory
@@ -188,10 +192,10 @@ const fn high(end: &[u8]) -> Bound<&[u8]> {
 fn cut<T: HeapSize + Clone>(fragments: &mut Fragments<T>, key: &[u8]) -> usize {
     let before = fragments.range_mut::<[u8], _>((Bound::Unbounded, Bound::Excluded(key))).next_back();
     if let Some((_, f)) = before
-        && below_end(key, &f.end)
+        && f.end.is_after(key)
     {
         let behind = f.clone();
-        f.end = key.to_vec();
+        f.end = KeyBound::Key(key.to_vec());
         let grown = size(key, &behind);
         fragments.insert(key.to_vec(), behind);
         return grown;
@@ -204,7 +208,7 @@ fn find<'a, T>(fragments: &'a Fragments<T>, key: &[u8]) -> Option<(&'a Vec<u8>, 
     #[cfg(test)]
     tests::SEARCHES.set(tests::SEARCHES.get() + 1);
     let last = fragments.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back();
-    last.filter(|(_, f)| below_end(key, &f.end))
+    last.filter(|(_, f)| f.end.is_after(key))
 }
 
 #[cfg(test)]
@@ -237,12 +241,12 @@ pub(crate) mod tests {
         let across = |i: usize| (key(i * 7_919 % n), key(i * 7_919 % n + n / 2));
         let shapes: [&dyn Fn(usize) -> Bounds; 4] = [&apart, &growing, &nested, &across];
         for (shape, range) in shapes.into_iter().enumerate() {
-            let of = |i: usize| RangeDelete { start: range(i).0, end: range(i).1, lsn: Lsn(i as u64 + 1) };
+            let of = |i: usize| RangeDelete { keys: KeyRange::between(range(i).0, range(i).1), lsn: Lsn(i as u64 + 1) };
             let ranges: Vec<_> = (0..n).map(of).collect();
             let index = RangeDeleteIndex::of(ranges.iter());
             assert!(index.bytes() / n <= 8 * 2 * BLOCK_RANGES + 500, "shape {shape}: {} bytes each", index.bytes() / n);
             for i in (0..2 * n).step_by(if cfg!(feature = "slow-tests") { 97 } else { 997 }) {
-                let covers = || ranges.iter().filter(|r| r.contains(&key(i))).map(|r| r.lsn);
+                let covers = || ranges.iter().filter(|r| r.keys.contains(&key(i))).map(|r| r.lsn);
                 let before = SEARCHES.get();
                 assert_eq!(index.covering(&key(i), Lsn::MAX), covers().max().unwrap_or_default(), "shape {shape}");
                 assert_eq!(SEARCHES.get() - before, 1, "shape {shape}");
@@ -258,13 +262,12 @@ pub(crate) mod tests {
         fn it_equals_a_linear_search(ranges in proptest::collection::vec((0u8..12, 0u8..13), 0..20), times in 1usize..40) {
             // Repeat the ranges, so that there are several blocks.
             let list: Vec<RangeDelete> = ranges.iter().cycle().take(ranges.len() * times).zip(1..).map(|((a, b), lsn)| RangeDelete {
-                start: vec![*a],
-                end: if *b == 12 { Vec::new() } else { vec![*b] },
+                keys: if *b == 12 { KeyRange::starting_at(vec![*a]) } else { KeyRange::between(vec![*a], vec![*b]) },
                 lsn: Lsn(lsn),
             }).collect();
             let index = RangeDeleteIndex::of(list.iter().rev());
             for key in 0u8..14 {
-                let covers = || list.iter().filter(|r| r.contains(&[key])).map(|r| r.lsn);
+                let covers = || list.iter().filter(|r| r.keys.contains(&[key])).map(|r| r.lsn);
                 for lsn in (0..list.len() as u64 + 2).step_by(times).map(Lsn) {
                     let covering = covers().filter(|l| *l <= lsn).max().unwrap_or_default();
                     prop_assert_eq!(index.covering(&[key], lsn), covering);
@@ -272,7 +275,7 @@ pub(crate) mod tests {
                     prop_assert_eq!(range.as_ref().map_or(Lsn::ZERO, |r| r.lsn), covering);
                     if let Some(range) = range {
                         let whole = &list[range.lsn.0 as usize - 1];
-                        prop_assert!(range.contains(&[key]) && (0u8..14).all(|k| !range.contains(&[k]) || whole.contains(&[k])));
+                        prop_assert!(range.keys.contains(&[key]) && (0u8..14).all(|k| !range.keys.contains(&[k]) || whole.keys.contains(&[k])));
                     }
                     prop_assert_eq!(index.first_above(&[key], lsn), covers().filter(|l| *l > lsn).min());
                 }

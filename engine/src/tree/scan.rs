@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use crate::KeyRange;
 use crate::error::Result;
 use crate::lsn::Lsn;
 use crate::table::budget::BYTES_PER_STEP;
@@ -104,9 +105,9 @@ pub struct Scan {
 }
 
 impl Scan {
-    pub(super) fn new(view: &View, low: Vec<u8>, high: Vec<u8>, reverse: bool) -> Self {
+    pub(super) fn new(view: &View, keys: KeyRange, reverse: bool) -> Self {
         Self {
-            merge: view.version().merge(low, high, reverse, view.lsn()),
+            merge: view.version().merge(keys, reverse, view.lsn()),
             version: Arc::clone(view.version()),
             ranged: view.version().has_ranges(),
             deleted: None,
@@ -187,7 +188,7 @@ impl Scan {
     /// Moves `merge` on while a range delete covers its entry. Returns false at the end.
     fn leave_deleted_ranges(&mut self) -> Result<bool> {
         while let Some(entry) = self.merge.entry() {
-            if !self.deleted.as_ref().is_some_and(|range| entry.lsn < range.lsn && range.contains(entry.key)) {
+            if !self.deleted.as_ref().is_some_and(|range| entry.lsn < range.lsn && range.keys.contains(entry.key)) {
                 if self.version.covering(entry.key, self.lsn) <= entry.lsn {
                     return Ok(true);
                 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::KeyRange;
 use crate::error::Result;
 use crate::limits::Options;
 use crate::lsn::{CommitTs, HistoryFloor, Lsn, Position, TimedLsn};
@@ -14,7 +15,7 @@ use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
 use crate::table::filter::{FilterProbe, key_hash};
 use crate::table::reader::Table;
-use crate::table::{FoundVersion, GetCounts, KeyBounds, RangeDelete, below_end, key_head};
+use crate::table::{FoundVersion, GetCounts, RangeDelete, key_head};
 
 use super::flushed_ranges::FlushedRangeDeletes;
 use super::manifest::{LEVELS, ManifestState};
@@ -273,32 +274,32 @@ impl TreeVersion {
         Ok(None)
     }
 
-    /// Merges all entries with keys in `low..high`. The result contains every version that a read at `lsn` can see, and
+    /// Merges all entries with these keys. The result contains every version that a read at `lsn` can see, and
     /// others.
-    pub(crate) fn merge(&self, low: Vec<u8>, high: Vec<u8>, reverse: bool, lsn: Lsn) -> MergeCursor {
-        let bounds = KeyBounds::new(low, high);
+    pub(crate) fn merge(&self, keys: KeyRange, reverse: bool, lsn: Lsn) -> MergeCursor {
+        let bounds = Arc::new(keys);
         let mut sources = self.sources(&bounds, reverse, lsn, true);
         if lsn < self.flushed.lsn {
             let seen = |t: &&Arc<Table>| t.properties().min_lsn <= lsn && t.properties().superseded > lsn;
             let cursor =
                 |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(&bounds), reverse, CachePolicy::Keep);
-            let seen = self.history.iter().filter(seen).filter(|t| overlaps(t, &bounds));
+            let seen = self.history.iter().filter(seen).filter(|t| t.properties().overlaps(&bounds));
             sources.extend(seen.map(|t| MergeSource::History(HistoryCursor::new(cursor(t), Some(lsn)))));
         }
         MergeCursor::new(sources, reverse)
     }
 
     /// Merges all versions of the keys within `bounds` up to `lsn`, and possibly newer ones.
-    pub(crate) fn merge_all(&self, bounds: &Arc<KeyBounds>, lsn: Lsn) -> MergeCursor {
+    pub(crate) fn merge_all(&self, bounds: &Arc<KeyRange>, lsn: Lsn) -> MergeCursor {
         let mut sources = self.sources(bounds, false, lsn, false);
         let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), false, CachePolicy::Keep);
-        let history = self.history.iter().filter(|t| overlaps(t, bounds));
+        let history = self.history.iter().filter(|t| t.properties().overlaps(bounds));
         sources.extend(history.map(|t| MergeSource::History(HistoryCursor::new(cursor(t), None))));
         MergeCursor::new(sources, false)
     }
 
     /// Returns cursors over the memtables and tables, without history tables.
-    fn sources(&self, bounds: &Arc<KeyBounds>, reverse: bool, lsn: Lsn, newest_only: bool) -> Vec<MergeSource> {
+    fn sources(&self, bounds: &Arc<KeyRange>, reverse: bool, lsn: Lsn, newest_only: bool) -> Vec<MergeSource> {
         let [level0, sorted @ ..] = &self.levels;
         let count = self.memtables().count() + level0.len() + sorted.iter().filter(|l| !l.is_empty()).count();
         let mut sources: Vec<MergeSource> = Vec::with_capacity(count);
@@ -307,7 +308,7 @@ impl TreeVersion {
             sources.push(MergeSource::Memtable(if newest_only { cursor.newest_only() } else { cursor }));
         }
         let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), reverse, CachePolicy::Keep);
-        for table in level0.iter().filter(|t| overlaps(t, bounds)) {
+        for table in level0.iter().filter(|t| t.properties().overlaps(bounds)) {
             table.count_seek();
             sources.push(MergeSource::Table(cursor(table)));
         }
@@ -350,11 +351,6 @@ impl TreeVersion {
 pub(super) fn is_sorted_run<'a>(tables: impl IntoIterator<Item = &'a Arc<Table>>) -> bool {
     let with_entries = tables.into_iter().map(|t| t.properties()).filter(|p| p.entries > 0);
     with_entries.is_sorted_by(|before, after| before.max_key < after.min_key)
-}
-
-pub(super) fn overlaps(table: &Table, bounds: &KeyBounds) -> bool {
-    let p = table.properties();
-    p.entries > 0 && bounds.low <= p.max_key && below_end(&p.min_key, &bounds.high)
 }
 
 /// Searches tables that can overlap, from new to old. Their filters are checked in groups, so that the processor loads

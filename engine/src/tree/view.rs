@@ -12,7 +12,7 @@ use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::filter::key_hash;
-use crate::table::{InternalKey, internal_end, internal_key, internal_prefix_end};
+use crate::table::{InternalKey, internal_prefix, internal_range};
 
 use super::expiry_filter::ExpiryFilter;
 use super::memtable::Memtable;
@@ -170,17 +170,13 @@ impl View {
     /// Iterates over the keys in a range, in ascending order or, with `reverse`, in descending order.
     #[must_use]
     pub fn scan(&self, keyspace: Keyspace, range: KeyRange<&[u8]>, reverse: bool) -> Scan {
-        self.scan_between(internal_key(keyspace, range.start), internal_end(keyspace, range.end), reverse)
+        Scan::new(self, internal_range(keyspace, range), reverse)
     }
 
     /// Iterates over the keys that start with `prefix`, in ascending order or, with `reverse`, in descending order.
     #[must_use]
     pub fn scan_prefix(&self, keyspace: Keyspace, prefix: &[u8], reverse: bool) -> Scan {
-        self.scan_between(internal_key(keyspace, prefix), internal_prefix_end(keyspace, prefix), reverse)
-    }
-
-    fn scan_between(&self, low: Vec<u8>, high: Vec<u8>, reverse: bool) -> Scan {
-        Scan::new(self, low, high, reverse)
+        Scan::new(self, internal_prefix(keyspace, prefix), reverse)
     }
 }
 

@@ -3,12 +3,13 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use crate::KeyRange;
 use crate::fault::{Bug, planted};
 use crate::lsn::{CommitTs, Lsn};
 use crate::table::cache::CachePolicy;
 use crate::table::cursor::TableCursor;
 use crate::table::reader::Table;
-use crate::table::{KeyBounds, RangeDelete, Span, below_end, is_system_key};
+use crate::table::{RangeDelete, Span, is_system_key};
 use crate::tree::flushed_ranges::FlushedRangeDeletes;
 use crate::tree::manifest::LEVELS;
 use crate::tree::version::TreeVersion;
@@ -24,7 +25,8 @@ pub(super) trait KeySet: Debug {
 
 impl KeySet for Table {
     fn first_from(self: Arc<Self>, from: &[u8]) -> Option<Vec<u8>> {
-        let mut cursor = TableCursor::new(self, KeyBounds::new(from.to_vec(), Vec::new()), false, CachePolicy::Keep);
+        let mut cursor =
+            TableCursor::new(self, Arc::new(KeyRange::starting_at(from.to_vec())), false, CachePolicy::Keep);
         loop {
             // The merge will meet the same error, and report it.
             let Ok(_) = cursor.advance() else { return Some(from.to_vec()) };
@@ -195,11 +197,11 @@ impl LevelLayout {
 
     /// Returns the tables in which a range delete may cover entries, each with its level.
     pub(super) fn touched_by<'a>(&'a self, range: &'a RangeDelete) -> impl Iterator<Item = (usize, &'a TableSummary)> {
-        let starts_in_time = |t: &&TableSummary| below_end(t.span().first, &range.end);
+        let starts_in_time = |t: &&TableSummary| range.keys.end.is_after(t.span().first);
         let level0 =
-            self.level(0).iter().filter(starts_in_time).filter(|t| *range.start <= *t.span().last).map(|t| (0, t));
+            self.level(0).iter().filter(starts_in_time).filter(|t| *range.keys.start <= *t.span().last).map(|t| (0, t));
         let sorted = (1..LEVELS).flat_map(move |level| {
-            self.split_at(level, &range.start).rest.iter().take_while(starts_in_time).map(move |t| (level, t))
+            self.split_at(level, &range.keys.start).rest.iter().take_while(starts_in_time).map(move |t| (level, t))
         });
         level0.chain(sorted).filter(|(_, t)| t.min_lsn < range.lsn)
     }

@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, BinaryHeap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::KeyRange;
 use crate::error::{Error, Result};
 use crate::lsn::{HistoryFloor, Lsn};
 use crate::table::cache::CachePolicy;
@@ -17,7 +18,7 @@ use crate::table::format::Origin;
 use crate::table::read_ahead::READ_AHEAD_BYTES;
 use crate::table::reader::Table;
 use crate::table::times::CommitTimestamps;
-use crate::table::{KeyBounds, RangeDelete, Span};
+use crate::table::{RangeDelete, Span};
 use crate::tree::manifest::HISTORY;
 use crate::tree::merge_cursor::{LevelCursor, MergeCursor, MergeSource};
 use crate::tree::version::{TableInLevel, TreeVersion};
@@ -82,7 +83,7 @@ impl SplitMerge {
         let boundaries: Vec<&[u8]> = staying.map(|t| &*t.properties().min_key).collect();
 
         let mut parts = Vec::new();
-        for (number, bounds) in split_keys(tree, &inputs, level).into_iter().enumerate() {
+        for (number, keys) in split_keys(tree, &inputs, level).into_iter().enumerate() {
             let kind = if level == HISTORY {
                 MergeKind::History(floor.lsn)
             } else {
@@ -92,7 +93,7 @@ impl SplitMerge {
             };
             let mut outputs = OutputTables::new(tree, Origin::Compaction, level, max_ts);
             outputs.set_boundaries(&boundaries);
-            let cursor = read_inputs(version, &ids, &bounds);
+            let cursor = read_inputs(version, &ids, &Arc::new(keys));
             parts.push(MergePart::new(number, kind, cursor, outputs, !ranges.is_empty()));
         }
         let started = tree.env.clock.monotonic();
@@ -197,7 +198,7 @@ fn ranges_left(version: &TreeVersion, inputs: &[Arc<Table>], ids: &BTreeSet<u128
 
 /// Divides the keys into ranges, one per merging thread if there is enough data. A merge within level 0 is meant to
 /// reduce the number of tables, so it is not divided.
-fn split_keys(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<Arc<KeyBounds>> {
+fn split_keys(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<KeyRange> {
     let bytes: u64 = inputs.iter().map(|t| t.bytes()).sum();
     // Small history tables would have to be merged again.
     let least =
@@ -209,7 +210,7 @@ fn split_keys(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<Arc<KeyBound
     let parts =
         usize::try_from(parts_with_data.min(parts_in_memory)).unwrap_or(usize::MAX).min(tree.options.merge_threads);
     if level == 0 || parts < 2 {
-        return vec![KeyBounds::all()];
+        return vec![KeyRange::all()];
     }
     let samples = inputs.iter().map(|t| {
         let count = t.bytes().saturating_mul(SAMPLES) / bytes.max(1);
@@ -218,12 +219,12 @@ fn split_keys(tree: &Tree, inputs: &[Arc<Table>], level: u8) -> Vec<Arc<KeyBound
     match samples.collect::<Result<Vec<_>>>() {
         Ok(samples) => cut(samples.concat(), parts),
         // The merge will find the same error and report the damaged table.
-        Err(_) => vec![KeyBounds::all()],
+        Err(_) => vec![KeyRange::all()],
     }
 }
 
 /// Returns a cursor over all entries of the inputs `ids` within the bounds. It bypasses the cache, whose blocks reads still need.
-fn read_inputs(version: &TreeVersion, ids: &BTreeSet<u128>, bounds: &Arc<KeyBounds>) -> MergeCursor {
+fn read_inputs(version: &TreeVersion, ids: &BTreeSet<u128>, bounds: &Arc<KeyRange>) -> MergeCursor {
     let picked = |tables: &[Arc<Table>]| tables.iter().filter(|t| ids.contains(&t.id())).cloned().collect::<Vec<_>>();
     let cursor = |t: Arc<Table>| TableCursor::new(t, Arc::clone(bounds), false, CachePolicy::Bypass);
     let [level0, sorted @ ..] = &version.levels;

@@ -1,14 +1,13 @@
 //! A part of a merge: all versions of the keys in one range. It works in steps, and one thread at a time works on it.
 
-use std::sync::Arc;
-
 use crate::error::Result;
 use crate::lsn::Lsn;
 use crate::space::MergeReservation;
 use crate::table::superseded::SupersededVersion;
 use crate::table::times::CommitTimestamps;
-use crate::table::{EntryRef, KeyBounds, KeySample};
+use crate::table::{EntryRef, KeySample};
 use crate::tree::merge_cursor::MergeCursor;
+use crate::{KeyBound, KeyRange};
 
 use super::outputs::OutputTables;
 use super::version_filter::{DropCounts, DropReason, FilterDecision, VersionFilter};
@@ -121,22 +120,23 @@ impl MergeKind {
 }
 
 /// Divides all keys into at most `parts` ranges of similar size. All versions of a key are in the same range.
-pub(super) fn cut(mut samples: Vec<KeySample>, parts: usize) -> Vec<Arc<KeyBounds>> {
+pub(super) fn cut(mut samples: Vec<KeySample>, parts: usize) -> Vec<KeyRange> {
     samples.sort_unstable();
     let all: u64 = samples.iter().map(|sample| sample.bytes).sum();
     let mut cuts: Vec<Vec<u8>> = Vec::new();
     let mut before = 0;
     for KeySample { key, bytes } in samples {
         before += bytes;
-        // An empty key cannot be a bound, because it would mean that there is none.
         let due = before.saturating_mul(parts as u64) >= all.saturating_mul(cuts.len() as u64 + 1);
-        if due && cuts.len() + 1 < parts && !key.is_empty() && cuts.last().is_none_or(|c| *c < key) {
+        // A cut at the start of the current range would leave an empty part.
+        let start = cuts.last().map_or(&[][..], Vec::as_slice);
+        if due && cuts.len() + 1 < parts && *start < *key {
             cuts.push(key);
         }
     }
-    let lows = std::iter::once(Vec::new()).chain(cuts.iter().cloned());
-    let highs = cuts.iter().cloned().chain(std::iter::once(Vec::new()));
-    lows.zip(highs).map(|(low, high)| KeyBounds::new(low, high)).collect()
+    let starts = std::iter::once(Vec::new()).chain(cuts.iter().cloned());
+    let ends = cuts.iter().cloned().map(KeyBound::Key).chain([KeyBound::End]);
+    starts.zip(ends).map(|(start, end)| KeyRange { start, end }).collect()
 }
 
 #[cfg(test)]
@@ -152,16 +152,16 @@ mod tests {
         ) {
             let bounds = cut(samples.into_iter().map(|(key, bytes)| KeySample { key, bytes }).collect(), parts);
             prop_assert!((1..=parts).contains(&bounds.len()));
-            prop_assert!(bounds.first().is_some_and(|b| b.low.is_empty()));
-            prop_assert!(bounds.last().is_some_and(|b| b.high.is_empty()));
-            prop_assert!(bounds.windows(2).all(|w| w[0].high == w[1].low && w[0].low < w[1].low));
+            prop_assert!(bounds.first().is_some_and(|b| b.start.is_empty()));
+            prop_assert!(bounds.last().is_some_and(|b| b.end == KeyBound::End));
+            prop_assert!(bounds.windows(2).all(|w| w[0].end.key() == Some(&w[1].start[..]) && w[0].start < w[1].start));
         }
     }
 
     #[test]
     fn parts_have_similar_sizes() {
         let samples = (0..100u8).map(|n| KeySample { key: vec![n], bytes: if n < 50 { 3 } else { 1 } }).collect();
-        let lows: Vec<_> = cut(samples, 4).iter().map(|b| b.low.first().copied().unwrap_or_default()).collect();
+        let lows: Vec<_> = cut(samples, 4).iter().map(|b| b.start.first().copied().unwrap_or_default()).collect();
         assert_eq!(lows, [0, 16, 33, 49]);
     }
 }

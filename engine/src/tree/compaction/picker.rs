@@ -17,6 +17,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::KeyRange;
 use crate::lsn::{CommitTs, HistoryFloor};
 use crate::table::{RangeDelete, Span, successor};
 use crate::tree::manifest::{LAST_LEVEL, LEVELS};
@@ -142,11 +143,11 @@ pub(super) fn pick_delete_only(layout: &LevelLayout, options: &PickerOptions) ->
         // The table's own range deletes go with it. So newer ones must cover their keys, too, unless no other table has such keys.
         let is_needless = |r: &RangeDelete| {
             layout.touched_by(r).all(|(_, other)| other.id == t.id)
-                || layout.ranges.covers(&r.start, &r.end, r.lsn, floor)
+                || layout.ranges.covers(r.keys.borrowed(), r.lsn, floor)
         };
         let Span { first, last } = t.span();
         t.keys.is_some()
-            && layout.ranges.covers(first, &successor(last), t.max_lsn, floor)
+            && layout.ranges.covers(KeyRange::between(first, &successor(last)), t.max_lsn, floor)
             && t.ranges.iter().all(is_needless)
     };
     let covered = layout.tables().filter(is_covered);

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 
 use super::layout::{KeySet, LevelLayout, TableSummary, flushes};
 use super::picker::{MergeLimit, PickerOptions, Plan, pick};
+use crate::KeyRange;
 use crate::lsn::{CommitTs, HistoryFloor, Lsn};
 use crate::table::{RangeDelete, Span};
 use crate::tree::flushed_ranges::FlushedRangeDeletes;
@@ -78,7 +79,7 @@ fn tables_without_overlap_move_to_the_deepest_level_oldest_first() {
 
 #[test]
 fn a_table_moves_past_older_ones_that_it_does_not_overlap_even_with_range_deletes() {
-    let ranges = [RangeDelete { start: vec![1], end: vec![2], lsn: Lsn(2) }].into();
+    let ranges = [RangeDelete { keys: KeyRange::between(vec![1], vec![2]), lsn: Lsn(2) }].into();
     let s = |first| vec![TableSummary { ranges: Arc::clone(&ranges), ..table(2, first, 9, 10) }, table(1, 1, 4, 10)];
     let at = |first| pick(&layout(s(first), vec![table(11, 1, 2, 10)]), &options());
     assert_eq!((at(5), at(4)), (Some(Plan::Move { id: 2, level: LAST_LEVEL }), merge(&[1, 2, 11], LAST_LEVEL)));
@@ -218,7 +219,7 @@ fn a_smaller_merge_is_selected_if_the_disk_is_nearly_full() {
 #[test]
 fn useless_tables_are_deleted_without_being_read() {
     let mut burier = table(3, 1, 1, 10);
-    burier.ranges = vec![RangeDelete { start: vec![4], end: vec![8], lsn: Lsn(30) }].into();
+    burier.ranges = vec![RangeDelete { keys: KeyRange::between(vec![4], vec![8]), lsn: Lsn(30) }].into();
     let ranges = Arc::new(FlushedRangeDeletes::of(&burier.ranges));
     let mut s = LevelLayout { ranges, ..layout(vec![burier], vec![table(1, 4, 5, 10), table(2, 6, 8, 10)]) };
     s.history = vec![TableSummary { superseded: Lsn(40), ..table(21, 1, 9, 10) }];
@@ -232,7 +233,8 @@ fn useless_tables_are_deleted_without_being_read() {
 #[test]
 fn a_covered_table_is_deleted_only_if_its_own_range_deletes_are_not_needed() {
     let at = |own_start: u8, newer_start: u8| {
-        let range = |start: u8, end: u8, lsn| RangeDelete { start: vec![start], end: vec![end], lsn: Lsn(lsn) };
+        let range =
+            |start: u8, end: u8, lsn| RangeDelete { keys: KeyRange::between(vec![start], vec![end]), lsn: Lsn(lsn) };
         let own = range(own_start, 10, 20);
         let newer = range(newer_start, 16, 30);
         let last = vec![table(11, 1, 5, 10), TableSummary { ranges: [own.clone()].into(), ..table(20, 10, 15, 10) }];
@@ -246,7 +248,8 @@ fn a_covered_table_is_deleted_only_if_its_own_range_deletes_are_not_needed() {
 #[test]
 fn old_range_deletes_are_merged_only_with_the_tables_that_they_touch() {
     let at = |lsns: &[u64], above: Vec<TableSummary>| {
-        let ranges = lsns.iter().map(|lsn| RangeDelete { start: vec![2], end: vec![3], lsn: Lsn(*lsn) }).collect();
+        let ranges =
+            lsns.iter().map(|lsn| RangeDelete { keys: KeyRange::between(vec![2], vec![3]), lsn: Lsn(*lsn) }).collect();
         let last = vec![table(11, 1, 5, 10), table(12, 10, 15, 10), TableSummary { ranges, ..table(99, 20, 25, 10) }];
         pick(
             &layout(above, last),

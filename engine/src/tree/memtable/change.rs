@@ -4,13 +4,12 @@
 //! its own record.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use crate::batch::{Batch, Op, check, raw_ops};
 use crate::codec::Malformed;
 use crate::lsn::Lsn;
 use crate::record::{Kind, Record, TimelineStart};
-use crate::table::{RangeDelete, internal_end, internal_key};
+use crate::table::{RangeDelete, internal_key, internal_range};
 use crate::tree::manifest::{EpochStart, TimelineEvent};
 
 use super::arena::OVERHEAD;
@@ -91,16 +90,14 @@ fn settle(raw: &[u8], lsn: Lsn) -> InsertPlan<'_> {
                 entries.insert(internal_key(keyspace, key), None);
             }
             Op::DeleteRange { keyspace, range } => {
-                let start = internal_key(keyspace, range.start);
-                let range = RangeDelete { start, end: internal_end(keyspace, range.end), lsn };
+                let keys = internal_range(keyspace, range);
                 // A range delete hides only lower LSNs, so remove earlier operations of the same record here.
-                let end = if range.end.is_empty() { Bound::Unbounded } else { Bound::Excluded(range.end.as_slice()) };
-                let hidden = entries.range::<[u8], _>((Bound::Included(range.start.as_slice()), end));
+                let hidden = entries.range::<[u8], _>(keys.bounds());
                 let hidden: Vec<Vec<u8>> = hidden.map(|(key, _)| key.clone()).collect();
                 for key in hidden {
                     entries.remove(&key);
                 }
-                ranges.push(range);
+                ranges.push(RangeDelete { keys, lsn });
             }
         }
     }

@@ -10,7 +10,8 @@ use crate::error::Result;
 use crate::lsn::Lsn;
 use crate::table::budget::{self, BYTES_PER_STEP};
 use crate::table::large_reads::{self, LARGE_BYTES};
-use crate::table::{EntryRef, KeyBounds, VERSIONS_BEFORE_SEEK, below_end};
+use crate::table::{EntryRef, VERSIONS_BEFORE_SEEK};
+use crate::{KeyBound, KeyRange};
 
 use super::Memtable;
 use super::arena::ArenaEntry;
@@ -74,7 +75,7 @@ impl Chunk {
 #[derive(Debug)]
 pub(crate) struct MemtableCursor {
     memtable: Arc<Memtable>,
-    bounds: Arc<KeyBounds>,
+    bounds: Arc<KeyRange>,
     reverse: bool,
     lsn: Lsn,
     /// Whether to return only the newest version of each key.
@@ -93,7 +94,7 @@ pub(crate) struct MemtableCursor {
 
 impl MemtableCursor {
     /// Creates a cursor before the first entry. Call [`MemtableCursor::advance`] next.
-    pub(crate) fn new(memtable: Arc<Memtable>, bounds: Arc<KeyBounds>, reverse: bool, lsn: Lsn) -> Self {
+    pub(crate) fn new(memtable: Arc<Memtable>, bounds: Arc<KeyRange>, reverse: bool, lsn: Lsn) -> Self {
         Self {
             memtable,
             bounds,
@@ -171,16 +172,18 @@ impl MemtableCursor {
         Ok(true)
     }
 
-    /// Skips entries, see [`KeyBounds::after_seek`]. `to` must be beyond the current entry. Call [`MemtableCursor::advance`] next.
-    pub(crate) fn seek(&mut self, to: &[u8]) {
-        let is_skipped = |key: &[u8]| if self.reverse { key >= to } else { below_end(key, to) };
+    /// Skips the keys below `to`, or in reverse the others. `to` must be beyond the current entry. Call [`MemtableCursor::advance`] next.
+    pub(crate) fn seek(&mut self, to: KeyBound<&[u8]>) {
+        let is_skipped = |key: &[u8]| if self.reverse { !to.is_after(key) } else { to.is_after(key) };
         while self.chunk.get(self.next).is_some_and(|entry| is_skipped(entry.key)) {
             self.next += 1;
         }
         if self.next >= self.chunk.entries.len() {
-            self.last = Some((to.to_vec(), Lsn::MAX));
+            match to {
+                KeyBound::Key(to) => self.last = Some((to.to_vec(), Lsn::MAX)),
+                KeyBound::End => self.done = true,
+            }
             self.items = FIRST_ITEMS;
-            self.done |= to.is_empty();
         }
     }
 
@@ -195,17 +198,18 @@ impl MemtableCursor {
         };
         // No entry has one of these LSNs, so a walk from there leaves out all versions of a key.
         let beyond = if reverse { Lsn::MAX } else { Lsn::ZERO };
-        let edge = if reverse { &self.bounds.high } else { &self.bounds.low };
+        let KeyRange { start, end } = self.bounds.borrowed();
+        // Without a bound on this side, the walk starts at the end of the memtable and needs no search.
+        let edge = if reverse { end.into_key() } else { (!start.is_empty()).then_some(start) };
         let mut walk = walk_from(match &self.last {
             Some((key, lsn)) => Some(SearchKey { key, lsn: *lsn }),
-            None => (!edge.is_empty()).then_some(SearchKey { key: edge, lsn: Lsn::MAX }),
+            None => edge.map(|key| SearchKey { key, lsn: Lsn::MAX }),
         });
         if let Some((key, lsn)) = &self.last {
             // Skip the last visited entry, unless it was overwritten.
             walk.next_if(|entry| entry.lsn == *lsn && entry.key == key);
         }
-        let is_inside =
-            |e: &ArenaEntry<'_>| if reverse { e.key >= &*self.bounds.low } else { below_end(e.key, &self.bounds.high) };
+        let is_inside = |e: &ArenaEntry<'_>| if reverse { e.key >= start } else { end.is_after(e.key) };
         let mut visits = 0;
         self.done = true;
         while let Some(first) = walk.next_if(is_inside) {

@@ -15,6 +15,7 @@ use crate::lsn::{CommitTs, Lsn, Position, TimedLsn};
 use crate::table::filter::key_hash;
 use crate::table::times::CommitTimestamps;
 use crate::table::{EntryRef, FoundVersion, InternalKey, RangeDelete, is_system_key};
+use crate::{KeyBound, KeyRange};
 
 use super::manifest::TimelineEvent;
 use super::range_index::RangeDeleteIndex;
@@ -182,7 +183,7 @@ impl Memtable {
             }
             InsertPlan::InOrder(ops) => inner = self.add_all(inner, at.lsn, &mut raw_ops(ops).filter_map(parts)),
             InsertPlan::Settled(entries, ranges) => {
-                inner.bound_bytes += ranges.iter().map(|r| r.start.capacity() + r.end.capacity()).sum::<usize>();
+                inner.bound_bytes += ranges.iter().map(|r| heap_bytes(&r.keys)).sum::<usize>();
                 ranges.iter().for_each(|r| inner.range_index.insert(r));
                 inner.ranges.extend(ranges);
                 self.has_ranges.store(true, Ordering::Release);
@@ -294,6 +295,13 @@ impl Memtable {
         let inner = self.read();
         let entry = inner.arena.entry(inner.find(key, lsn)?);
         Some(FoundVersion::copied(entry.lsn, entry.value))
+    }
+}
+
+fn heap_bytes(keys: &KeyRange) -> usize {
+    match &keys.end {
+        KeyBound::Key(end) => keys.start.capacity() + end.capacity(),
+        KeyBound::End => keys.start.capacity(),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::clock::{Clock, OsClock};
 use crate::record::Record;
 use crate::rng::{Rng, SeededRng};
 use crate::table::testing::{Item, StoredOp, owned};
-use crate::table::{KeyBounds, below_end, internal_end, internal_key};
+use crate::table::{internal_key, internal_range};
 use crate::tree::tests::RecordGenerator;
 use crate::value::Value;
 
@@ -43,10 +43,8 @@ impl Model {
                     of_record.insert(internal_key(keyspace, key), StoredOp::Delete);
                 }
                 Op::DeleteRange { keyspace, range } => {
-                    let start = internal_key(keyspace, range.start);
-                    let end = internal_end(keyspace, range.end);
-                    let range = RangeDelete { start, end, lsn };
-                    of_record.retain(|k, _| !range.contains(k));
+                    let range = RangeDelete { keys: internal_range(keyspace, range), lsn };
+                    of_record.retain(|k, _| !range.keys.contains(k));
                     self.ranges.push(range);
                 }
             }
@@ -61,7 +59,7 @@ impl Model {
     }
 
     fn scan(&self, low: &[u8], high: &[u8], reverse: bool, lsn: Lsn) -> Vec<Item> {
-        let inside = |k: &[u8]| k >= low && below_end(k, high);
+        let inside = |k: &[u8]| k >= low && (high.is_empty() || k < high);
         let entries = self.entries.iter().filter(|((k, l), _)| l.0 <= lsn && inside(k));
         let items = entries.map(|((k, l), op)| Item { key: k.clone(), lsn: l.0, op: op.clone() });
         if reverse { items.rev().collect() } else { items.collect() }
@@ -205,7 +203,7 @@ impl Run {
             let lsn = self.random_lsn();
             let got = self.memtable.get(&key, key_hash(&key), lsn);
             assert_eq!(owned(got), self.model.get(&key, lsn), "{what}: get of {} bytes at {lsn}", key.len());
-            let covers = |r: &&RangeDelete| r.lsn <= lsn && r.contains(&key);
+            let covers = |r: &&RangeDelete| r.lsn <= lsn && r.keys.contains(&key);
             let hidden = self.model.ranges.iter().filter(covers).map(|r| r.lsn).max().unwrap_or_default();
             assert_eq!(self.memtable.covering(&key, lsn), hidden, "{what}: cover at {lsn}");
         }
@@ -225,8 +223,12 @@ impl Run {
     }
 
     fn scan(&self, low: &[u8], high: &[u8], reverse: bool, lsn: Lsn) -> Vec<Item> {
-        let iter =
-            MemtableCursor::new(Arc::clone(&self.memtable), KeyBounds::new(low.to_vec(), high.to_vec()), reverse, lsn);
+        let iter = MemtableCursor::new(
+            Arc::clone(&self.memtable),
+            Arc::new(KeyRange::decode(low, high).to_vec()),
+            reverse,
+            lsn,
+        );
         iter.collect()
     }
 
@@ -242,7 +244,7 @@ impl Run {
                 if reverse {
                     newest.reverse();
                 }
-                let bounds = KeyBounds::new(low.clone(), high.clone());
+                let bounds = Arc::new(KeyRange::decode(low.clone(), high.clone()));
                 let cursor = MemtableCursor::new(Arc::clone(&self.memtable), bounds, reverse, lsn).newest_only();
                 assert!(cursor.eq(newest), "{what}: newest of {low:?}..{high:?} at {lsn}, reverse {reverse}");
             }
@@ -308,7 +310,7 @@ fn an_iterator_does_not_see_new_records() {
         let lsn = run.head.0.lsn;
         for reverse in [false, true] {
             let want = run.model.scan(&[], &[], reverse, lsn);
-            let mut iter = MemtableCursor::new(Arc::clone(&run.memtable), KeyBounds::all(), reverse, lsn);
+            let mut iter = MemtableCursor::new(Arc::clone(&run.memtable), Arc::new(KeyRange::all()), reverse, lsn);
             for item in want {
                 run.step();
                 assert!(iter.next().unwrap() == item, "{shape:?}, reverse {reverse}");
@@ -341,7 +343,7 @@ fn the_result_of_a_session_overwrites_the_one_before_and_no_scan_misses_another_
     }
     for reverse in [false, true] {
         let mut others = 0;
-        for item in MemtableCursor::new(Arc::clone(&run.memtable), KeyBounds::all(), reverse, run.head.0.lsn) {
+        for item in MemtableCursor::new(Arc::clone(&run.memtable), Arc::new(KeyRange::all()), reverse, run.head.0.lsn) {
             others += usize::from(item.key.ends_with(b"x") && item.key.len() > 10);
             if others % 8 == 0 {
                 write_all(&mut run, &session, b"another");
@@ -470,7 +472,7 @@ fn timings() {
             rows[1].push(ns_each(&clock, TIMED, || assert_eq!(found(&sought), TIMED)));
             let absent: Vec<Vec<u8>> = sought.iter().map(|k| [k.as_slice(), b"!"].concat()).collect();
             rows[2].push(ns_each(&clock, TIMED, || assert_eq!(found(&absent), 0)));
-            let scan = || MemtableCursor::new(Arc::clone(&m), KeyBounds::all(), false, Lsn::MAX).count();
+            let scan = || MemtableCursor::new(Arc::clone(&m), Arc::new(KeyRange::all()), false, Lsn::MAX).count();
             rows[3].push(ns_each(&clock, TIMED, || assert_eq!(scan(), TIMED)));
             rows[4].push((m.bytes() / TIMED) as u128);
             rows[6].push(miss_ns(&clock, &rng));

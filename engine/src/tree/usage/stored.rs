@@ -10,12 +10,12 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::KeyRange;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::table::reader::Table;
-use crate::table::{KeyBounds, internal_key, internal_prefix_end, large_reads, successor};
+use crate::table::{internal_key, internal_prefix, large_reads};
 use crate::tree::memtable::MemtableCursor;
-use crate::tree::version::overlaps;
 use crate::tree::view::View;
 
 use super::sizes::ChildSizes;
@@ -39,7 +39,7 @@ struct BlockRun {
 
 struct UsageSearch<'a> {
     query: UsageQuery<'a>,
-    bounds: Arc<KeyBounds>,
+    bounds: Arc<KeyRange>,
     tables: Vec<&'a Table>,
     sizes: ChildSizes,
     /// What the current pass may still read.
@@ -49,8 +49,13 @@ struct UsageSearch<'a> {
 
 /// Returns the largest children, without their live keys.
 pub(super) fn estimate(view: &View, query: UsageQuery<'_>, is_late: &dyn Fn() -> bool) -> Result<Usage> {
-    let bounds = Arc::new(bounds_of_prefix(query.prefix));
-    let tables = view.version().all_tables().map(|table| &**table).filter(|table| overlaps(table, &bounds)).collect();
+    let bounds = Arc::new(internal_prefix(Keyspace::USER, query.prefix));
+    let tables = view
+        .version()
+        .all_tables()
+        .map(|table| &**table)
+        .filter(|table| table.properties().overlaps(&bounds))
+        .collect();
     let mut search =
         UsageSearch { query, bounds, tables, sizes: ChildSizes::default(), bytes_left: PASS_BYTES, is_late };
     for memtable in view.version().memtables() {
@@ -85,14 +90,10 @@ pub(super) fn estimate(view: &View, query: UsageQuery<'_>, is_late: &dyn Fn() ->
     })
 }
 
-fn bounds_of_prefix(prefix: &[u8]) -> KeyBounds {
-    KeyBounds { low: internal_key(Keyspace::USER, prefix), high: internal_prefix_end(Keyspace::USER, prefix) }
-}
-
 impl UsageSearch<'_> {
     /// Returns the child that a stored key belongs to, or `None` if the key does not have the prefix.
     fn child_of<'k>(&self, internal_key: &'k [u8]) -> Option<&'k [u8]> {
-        let key = internal_key.get(1..).filter(|_| internal_key.starts_with(&self.bounds.low))?;
+        let key = internal_key.get(1..).filter(|_| internal_key.starts_with(&self.bounds.start))?;
         Some(child_name(key, self.query.prefix.len(), self.query.separator).unwrap_or(key))
     }
 
@@ -100,9 +101,12 @@ impl UsageSearch<'_> {
         child_name(name, self.query.prefix.len(), self.query.separator).is_some()
     }
 
-    fn bounds_of(&self, name: &[u8]) -> KeyBounds {
-        let bounds = bounds_of_prefix(name);
-        if self.is_prefix(name) { bounds } else { KeyBounds { high: successor(&bounds.low), ..bounds } }
+    fn bounds_of(&self, name: &[u8]) -> KeyRange {
+        if self.is_prefix(name) {
+            internal_prefix(Keyspace::USER, name)
+        } else {
+            KeyRange::only(&internal_key(Keyspace::USER, name))
+        }
     }
 
     fn may_read(&self) -> bool {
@@ -161,7 +165,7 @@ impl UsageSearch<'_> {
         for (name, _) in self.sizes.largest(self.query.limit) {
             let bounds = self.bounds_of(&name);
             for (table, runs) in &mut by_table {
-                if !overlaps(self.tables[*table], &bounds) || !self.may_read() {
+                if !self.tables[*table].properties().overlaps(&bounds) || !self.may_read() {
                     continue;
                 }
                 let blocks = self.tables[*table].data_blocks()?.within(&bounds);
