@@ -11,6 +11,7 @@ mod commit_file;
 mod damaged;
 mod disk;
 mod early_ack;
+mod failover_causes;
 mod fitness;
 mod follow;
 mod freshness;
@@ -24,7 +25,6 @@ mod requests;
 mod retention;
 mod run;
 mod ship;
-mod signs;
 #[cfg(test)]
 mod sim;
 mod staged_log;
@@ -50,11 +50,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use clocks::{ClockDifference, SenderInfo};
 pub use damaged::{give_up_disk, readable_promise};
+pub use failover_causes::FailoverCause;
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use requests::{HAND_OVER_PATIENCE, RequestError};
 pub use run::ExitReason;
-pub use signs::FailoverCause;
 pub use staged_transfer::kept_data;
 pub use status::{ClusterView, PeerProgress, RoleName, RoleView, SlowPhase};
 pub use table_source::{TableSource, TableState};
@@ -68,12 +68,12 @@ use crate::core::{Core, CoreOptions, LeadershipProof, Promise};
 use crate::rule::{DiskId, NodeId};
 use crate::survival::SurvivalFacts;
 use clocks::PeerClocks;
+use failover_causes::FailoverCauseTracker;
 use freshness::FreshnessTracker;
 use incoming_tables::IncomingTables;
 use promise_file::PromiseFile;
 use retention::RetentionSlots;
 use ship::ReplicaStreams;
-use signs::FailoverCauseTracker;
 use staged_transfer::StagedTransfer;
 
 /// Subdirectory of the data directory for files that are being sent, uploaded or tested. Each start removes it.

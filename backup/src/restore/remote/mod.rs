@@ -6,12 +6,12 @@
 //!
 //! Known limit: unlike a full restore, the node cannot do without a table whose damage it finds later.
 
+mod blocking_reader;
 mod create;
 mod fetch;
 mod list;
 mod offered;
 mod point;
-mod requests;
 mod table;
 
 use std::collections::BTreeMap;
@@ -29,13 +29,13 @@ use parking_lot::Mutex;
 use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
+use blocking_reader::BlockingReader;
 pub(crate) use create::{END_BYTES, create, naming_table, read_base};
 pub use fetch::FetchTask;
 use list::{RemoteTableEntry, RemoteTableList};
 pub use offered::OfferedBase;
 pub use point::NodeRestorePoint;
 pub(crate) use point::point_name;
-use requests::BlockingReader;
 use table::RemoteTable;
 
 /// Ends the name of a table that is being fetched.

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use mainstay_engine::fs::File;
 
+use super::blocking_reader::BlockingReader;
 use super::list::RemoteTableEntry;
-use super::requests::BlockingReader;
 use crate::names::ObjectName;
 use crate::repository::documents::TableRef;
 

@@ -4,13 +4,13 @@
 
 mod addresses;
 mod data_check;
+mod failover_events;
 pub(crate) mod heal;
 mod lost_writes;
 mod new_cluster;
 mod observer;
-mod signs;
 mod stop;
-mod takeover;
+mod takeover_time;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -276,9 +276,9 @@ impl<'a> RunningNode<'a> {
         let service = &node.service;
         let events = &node.host.events;
         [
-            spawn(signs::report(driver.failover_causes(), events.clone(), end.clone())),
+            spawn(failover_events::report(driver.failover_causes(), events.clone(), end.clone())),
             spawn(observer::observe(node.clone(), end.clone())),
-            spawn(takeover::measure(Arc::clone(driver), events.clone(), end.clone())),
+            spawn(takeover_time::measure(Arc::clone(driver), events.clone(), end.clone())),
             spawn(lost_writes::report(node.clone(), Arc::clone(driver), end.clone())),
             spawn(service.metrics().clone().measure_stages(Arc::clone(driver), end.clone())),
             spawn(events.clone().store(end.clone())),
@@ -318,7 +318,7 @@ impl<'a> RunningNode<'a> {
                 announce(LifecycleStage::Ready);
                 let version = env!("CARGO_PKG_VERSION");
                 if !self.is_restarted {
-                    signs::report_crash(events);
+                    failover_events::report_crash(events);
                 }
                 events.emit(Kind::Started, format!("the node has started (version {version})"));
                 announced = true;
