@@ -1,29 +1,25 @@
-//! Fetching all data of the primary to a node that has none, or whose log no longer connects.
+//! The plain transfer: fetching all data of the primary to a node that has none, or whose log no longer connects.
 //!
 //! The transfer is received beside the node's old data and takes its place only when it is complete. The tables of an
 //! interrupted one are reused (see `incoming_tables`). At the end, the node's newer records are added to it (see `staged_log`),
-//! and those that the primary lacks are saved (see `lost`).
+//! and those that the primary lacks are saved (see `lost`). After a restore, an empty node can leave tables out (see `offer`).
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mainstay_engine::log::Log;
+use mainstay_engine::log::Slot;
 use mainstay_engine::store::{Identity, final_if_sync};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::manifest_tables;
-use mainstay_engine::{Env, Epoch, Error, Lsn, Result, TimelineId};
+use mainstay_engine::{Epoch, Error, Lsn, Position, Result, TimelineId};
 use mainstay_tasks::blocking;
 
-use super::incoming_tables::TableDigest;
 use super::receiver::{CheckpointParts, TransferReceiver, next_part};
 use super::staged_log::StagedLog;
-use super::staged_transfer::{INCOMING, StagedTransfer};
-use super::table_source::TableSource;
-use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, REQUEST_TABLES_MAX, TransportError};
+use super::staged_transfer::StagedTransfer;
+use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, TransportError};
 use super::{Driver, RETRY, Trouble, lost};
-use crate::rule::DiskId;
 
 /// Why no transfer was received.
 #[derive(Debug)]
@@ -32,8 +28,6 @@ pub(super) enum FetchError {
     Peer(String),
     /// This node could not store the transfer.
     Own(Error),
-    /// This node cannot use the base backup that the peer has offered.
-    Base(String),
 }
 
 impl From<Error> for FetchError {
@@ -75,7 +69,7 @@ impl Driver {
             FetchError::Own(e @ Error::Stopped(_)) => return Err(e),
             FetchError::Own(Error::LogGone { .. }) => self.why_log_is_gone(),
             FetchError::Own(e) => e.to_string(),
-            FetchError::Peer(why) | FetchError::Base(why) => why,
+            FetchError::Peer(why) => why,
         };
         self.set_trouble(Some(Trouble::TransferFailed(why)));
         let failures = self.failed_transfers.fetch_add(1, Ordering::Relaxed).min(8);
@@ -109,112 +103,94 @@ impl Driver {
 
     /// Receives a transfer of all of the primary's data beside this node's own.
     pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<ReceivedTransfer> {
-        self.fetch_without(addr, None).await
+        let receiver = TransferReceiver::begin(self).await;
+        let request = receiver.prepare_request().await?;
+        // The node will copy its own records after the checkpoint to the new log, so it must retain them. It does not know the
+        // position of the checkpoint yet, which can be older or newer than what it has applied.
+        let store = self.store();
+        let first_slot = store.map(|store| self.retain_log_for_transfer(store, "transfer", store.applied().get()));
+        let checkpoint = self.request_checkpoint(addr, request).await?.into_checkpoint()?;
+        let slot = store.map(|store| self.retain_log_for_transfer(store, "transfer", checkpoint.header.position.lsn));
+        drop(first_slot);
+        receive_all_tables(receiver, checkpoint, slot).await
     }
 
-    /// Receives a transfer for an empty node. It leaves out the tables of a base backup, if the primary offers one that this node can use.
-    pub(super) async fn fetch_first_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<ReceivedTransfer> {
-        let source = self.settings.table_source.as_deref().filter(|source| source.accepts_offer());
-        let mut exchange = source.map(|source| OfferExchange { source, disk: self.promise().disk, offer: None });
-        let fetched = self.fetch_without(addr, exchange.as_mut()).await;
-        match (fetched, exchange) {
-            (Err(FetchError::Base(why)), Some(OfferExchange { source, disk, offer: Some(offer) })) => {
-                source.decline(offer, disk, &why);
-                self.fetch_transfer(addr).await
-            }
-            (fetched, _) => fetched,
-        }
-    }
-
-    async fn fetch_without(
-        self: &Arc<Self>,
-        addr: &str,
-        mut exchange: Option<&mut OfferExchange<'_>>,
-    ) -> FetchResult<ReceivedTransfer> {
-        // An earlier attempt that was given up may still be writing.
-        let tables = Arc::clone(&self.receiving).lock_owned().await;
-        let receiver = Arc::new(TransferReceiver { driver: Arc::clone(self), tables });
-        let tables = receiver.verified_tables().await?;
-        let slot = self.store().map(|store| self.retain_log_for_transfer(store, "transfer", store.applied().get()));
-        let (first, parts, in_base) = self.request_checkpoint(addr, tables, exchange.as_deref_mut()).await?;
-        let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest }) = first else {
-            return peer_error("the peer sent no checkpoint");
-        };
-        // The checkpoint can be older or newer than what this node had applied.
-        let slot = slot.and(self.store().map(|store| self.retain_log_for_transfer(store, "transfer", position.lsn)));
-        let wanted = manifest_tables(&manifest).or_else(|e| peer_error(e.to_string()))?.tables;
-        let is_remote = |table: &TableFile| in_base.contains(&table.blake3) && !receiver.tables.has(&table.into());
-        let (remote, sent): (Vec<_>, Vec<_>) = wanted.iter().copied().partition(is_remote);
-        let own = Arc::clone(&receiver);
-        let remote_bytes = remote.iter().map(|table| table.bytes).sum();
-        blocking(move || own.make_room(&wanted.iter().map(TableDigest::from).collect::<Vec<_>>(), remote_bytes))
-            .await?;
-        let dir = self.settings.dir.join(INCOMING);
-        let link = async {
-            let Some(OfferExchange { source, disk, offer: Some(offer) }) = exchange.as_deref() else { return Ok(None) };
-            if remote.is_empty() {
-                return Err(FetchError::Base("this node needs none of its tables".to_owned()));
-            }
-            source.link(*offer, *disk, &dir, &remote).await.map(Some).map_err(FetchError::Base)
-        };
-        let (received, fs) = tokio::join!(receiver.receive(parts), link);
-        let fs = received.and(fs)?;
-        if !sent.iter().all(|table| receiver.tables.has(&table.into())) {
-            return peer_error("the peer has left out a table");
-        }
-        blocking(move || {
-            let Driver { env, settings, .. } = &*receiver.driver;
-            let has_remote_tables = fs.is_some();
-            let reading = Env { fs: fs.unwrap_or_else(|| Arc::clone(&env.fs)), ..env.clone() };
-            match receiver.build(reading, Identity { cluster, timeline }, position, &manifest) {
-                Err(FetchError::Own(e)) if has_remote_tables && !is_final(&e) => Err(FetchError::Base(e.to_string())),
-                built => built,
-            }?;
-            let open = || Log::open(env, &dir, &settings.options, position.lsn, position);
-            let log = slot.map(|slot| open().map(|(log, _)| StagedLog { log, slot })).transpose()?;
-            if let Some((log, store)) = log.as_ref().zip(receiver.driver.store()) {
-                // Most records are copied now, while the node still acknowledges writes.
-                log.extend_from(store, &epochs)?;
-            }
-            Ok(ReceivedTransfer { log, receiver, timeline, epochs, has_remote_tables })
-        })
-        .await
-    }
-
-    /// Asks for a checkpoint without `tables`. Returns its first part, the others, and the tables of the base backup that was offered.
-    async fn request_checkpoint(
+    /// Sends a request for a checkpoint, and waits for the first part of the response.
+    pub(super) async fn request_checkpoint(
         &self,
         addr: &str,
-        tables: Vec<[u8; 32]>,
-        exchange: Option<&mut OfferExchange<'_>>,
-    ) -> FetchResult<(Option<CheckpointPart>, CheckpointParts, BTreeSet<[u8; 32]>)> {
-        let mut request =
-            CheckpointRequest { cluster: self.identity().cluster, tables, accepts_offer: exchange.is_some() };
-        let mut parts = self.transport.fetch_checkpoint(addr, request.clone()).await?;
-        let first = next_part(&mut parts).await?;
-        let (Some(&CheckpointPart::Offer(offer)), Some(exchange)) = (first.as_ref(), exchange) else {
-            return Ok((first, parts, BTreeSet::new()));
-        };
-        exchange.offer = Some(offer);
-        let mut in_base = exchange.source.tables(offer, exchange.disk).await.map_err(FetchError::Base)?;
-        in_base.truncate(REQUEST_TABLES_MAX.saturating_sub(request.tables.len()));
-        request.tables.extend(&in_base);
-        let mut parts =
-            self.transport.fetch_checkpoint(addr, CheckpointRequest { accepts_offer: false, ..request }).await?;
-        Ok((next_part(&mut parts).await?, parts, in_base.into_iter().collect()))
+        request: CheckpointRequest,
+    ) -> FetchResult<CheckpointResponse> {
+        let mut rest = self.transport.fetch_checkpoint(addr, request).await?;
+        let first = next_part(&mut rest).await?;
+        Ok(CheckpointResponse { first, rest })
     }
 }
 
-/// What an empty node needs to accept the primary's offer of a base backup, and the offer once it has arrived.
-struct OfferExchange<'a> {
-    source: &'a dyn TableSource,
-    disk: DiskId,
-    offer: Option<BaseOffer>,
+/// The primary's response to a [`CheckpointRequest`]: a checkpoint, or the offer of a base backup.
+pub(super) struct CheckpointResponse {
+    first: Option<CheckpointPart>,
+    rest: CheckpointParts,
 }
 
-/// Whether an error ends the node.
-fn is_final(e: &Error) -> bool {
-    e.is_failed_sync() || matches!(e, Error::Stopped(_))
+impl CheckpointResponse {
+    pub(super) const fn offer(&self) -> Option<BaseOffer> {
+        match self.first {
+            Some(CheckpointPart::Offer(offer)) => Some(offer),
+            _ => None,
+        }
+    }
+
+    pub(super) fn into_checkpoint(self) -> FetchResult<IncomingCheckpoint> {
+        let Some(CheckpointPart::Start { cluster, timeline, position, epochs, manifest }) = self.first else {
+            return peer_error("the peer sent no checkpoint");
+        };
+        let tables = manifest_tables(&manifest).or_else(|e| peer_error(e.to_string()))?.tables;
+        let header = CheckpointHeader { identity: Identity { cluster, timeline }, position, epochs, manifest, tables };
+        Ok(IncomingCheckpoint { header, parts: self.rest })
+    }
+}
+
+/// A checkpoint whose tables are on their way.
+pub(super) struct IncomingCheckpoint {
+    pub(super) header: CheckpointHeader,
+    pub(super) parts: CheckpointParts,
+}
+
+/// What the primary says about a checkpoint before it sends the tables. See [`CheckpointPart::Start`].
+pub(super) struct CheckpointHeader {
+    pub(super) identity: Identity,
+    pub(super) position: Position,
+    epochs: Vec<(Epoch, Lsn)>,
+    pub(super) manifest: Vec<u8>,
+    /// All tables in the manifest, including those that the primary does not send.
+    pub(super) tables: Vec<TableFile>,
+}
+
+/// Receives every table of a checkpoint that has not arrived earlier, and makes a store of them. On a node with data, `slot`
+/// retains its log after the checkpoint.
+pub(super) async fn receive_all_tables(
+    receiver: Arc<TransferReceiver>,
+    IncomingCheckpoint { header, parts }: IncomingCheckpoint,
+    slot: Option<Slot>,
+) -> FetchResult<ReceivedTransfer> {
+    receiver.make_room(&header.tables, 0).await?;
+    receiver.receive(parts).await?;
+    receiver.check_arrived(&header.tables)?;
+    blocking(move || {
+        let driver = &receiver.driver;
+        receiver.build(driver.env.clone(), &header)?;
+        let mut log = None;
+        if let Some((slot, store)) = slot.zip(driver.store()) {
+            let staged = StagedLog::open(&driver.env, &driver.settings, header.position, slot)?;
+            // Most records are copied now, while the node still acknowledges writes.
+            staged.extend_from(store, &header.epochs)?;
+            log = Some(staged);
+        }
+        let timeline = header.identity.timeline;
+        Ok(ReceivedTransfer { log, receiver, timeline, epochs: header.epochs, has_remote_tables: false })
+    })
+    .await
 }
 
 /// A transfer whose tables have all arrived, or can be read in a repository.
@@ -225,18 +201,33 @@ pub(super) struct ReceivedTransfer {
     /// The primary's timeline. Together with `epochs`, it describes the primary's history.
     timeline: TimelineId,
     epochs: Vec<(Epoch, Lsn)>,
-    /// Whether the transfer has left out the tables of a base backup.
-    pub(super) has_remote_tables: bool,
+    has_remote_tables: bool,
 }
 
 impl ReceivedTransfer {
+    /// Describes the transfer of an empty node that has left out the tables of a base backup.
+    pub(super) fn with_remote_tables(receiver: Arc<TransferReceiver>, header: CheckpointHeader) -> Self {
+        Self { log: None, receiver, timeline: header.identity.timeline, epochs: header.epochs, has_remote_tables: true }
+    }
+
+    /// Whether some tables of the transfer are only in a repository.
+    pub(super) const fn has_remote_tables(&self) -> bool {
+        self.has_remote_tables
+    }
+
     /// Decides that the transfer takes the place of the node's data, at the latest with the next start. No stream from a primary
-    /// may be open any more, so that nothing is acknowledged that the transfer lacks (R40).
+    /// may be open any more: commits rely on the records that this node has acknowledged, so the transfer must have them all (R40).
     pub(super) async fn complete(self) -> FetchResult<StagedTransfer> {
         blocking(move || {
             let driver = &self.receiver.driver;
+            debug_assert_eq!(self.log.is_some(), driver.store().is_some(), "only a node with data has a staged log");
+            debug_assert!(
+                self.log.is_none() || !driver.is_open.load(Ordering::Acquire),
+                "a node whose data is being replaced still takes part in elections"
+            );
             let _append_lock = driver.append_lock();
-            let mut staged = StagedTransfer::new(!self.save_old_records()?, driver.env.clock.wall());
+            let must_keep_old_data = !self.save_old_records()?;
+            let mut staged = StagedTransfer::new(must_keep_old_data, driver.env.clock.wall());
             // The node answers only for records that it has had. Asking for more could leave too few votes to elect a primary (R4).
             staged.catch_up_to = driver.last().lsn;
             staged.declare_complete(&driver.env, &driver.settings.dir)?;
@@ -254,7 +245,8 @@ impl ReceivedTransfer {
             return Ok(!driver.env.fs.exists(&log).map_err(|e| Error::io("look for", &log, e))?);
         };
         let is_copied = staged.extend_from(store, &self.epochs)?;
-        staged.log.close()?;
-        Ok(lost::save(store, self.timeline, &self.epochs, driver.tail_may_be_acknowledged())? && is_copied)
+        staged.close()?;
+        let is_saved = lost::save(store, self.timeline, &self.epochs, driver.tail_may_be_acknowledged())?;
+        Ok(is_copied && is_saved)
     }
 }

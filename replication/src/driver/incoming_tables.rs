@@ -55,10 +55,13 @@ impl IncomingTables {
         let mut known = std::mem::take(&mut *self.verified.lock());
         let mut unverified = Vec::new();
         for name in self.env.fs.list(&self.dir).map_err(|e| Error::io("list", &self.dir, e))? {
-            match parse_table_name(&name).map(|id| known.remove(&id).ok_or(id)) {
-                Some(Ok(table)) => _ = self.verified.lock().insert(table.id, table),
-                Some(Err(id)) => unverified.push(id),
-                None => self.remove(&name)?,
+            let Some(id) = parse_table_name(&name) else {
+                self.remove(&name)?;
+                continue;
+            };
+            match known.remove(&id) {
+                Some(table) => _ = self.verified.lock().insert(id, table),
+                None => unverified.push(id),
             }
         }
         Ok(unverified)
@@ -99,6 +102,10 @@ impl IncomingTables {
             self.verified.lock().remove(&table.id);
             self.remove(&table_name(table.id))?;
         }
+        debug_assert!(
+            self.list().iter().all(|table| wanted.get(&table.id) == Some(&table)),
+            "a table has arrived while the unwanted ones were removed"
+        );
         Ok(())
     }
 
@@ -122,7 +129,12 @@ impl IncomingTables {
         Ok(())
     }
 
+    /// Creates the file for a table that is about to arrive. Its name is temporary, so that no later transfer reuses a part of it.
     pub(super) fn create(&self, table: TableDigest) -> Result<TableWriter> {
+        debug_assert!(
+            self.may_exist(),
+            "a table arrives in a directory that is not prepared, so nothing would remove it"
+        );
         let path = self.dir.join(format!("{:032x}.part", table.id));
         let file = self.env.fs.open(&path, OpenMode::CreateNew).map_err(|e| Error::io("create", &path, e))?;
         Ok(TableWriter { table, path, file, hash: blake3::Hasher::new(), written: 0 })

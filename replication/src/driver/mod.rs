@@ -1,7 +1,8 @@
 //! The driver: it carries the core's decisions out with a store, a transport and timers.
 //!
 //! `step` is the only way into the core, and `run` the loop that feeds it. A primary sends its log in `ship`, a replica
-//! receives it in `follow`, and a node that cannot continue its own log fetches all data in `checkpoint`.
+//! receives it in `follow`, and a node that cannot continue its own log fetches all data in `checkpoint`. After a restore, an empty
+//! node fetches less, in `offer`.
 
 use parking_lot::{Mutex, MutexGuard};
 
@@ -17,6 +18,7 @@ mod follow;
 mod freshness;
 mod incoming_tables;
 mod lost;
+mod offer;
 mod outgoing;
 mod planted;
 mod promise_file;
@@ -38,7 +40,7 @@ mod transport;
 mod trouble;
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -55,9 +57,9 @@ pub use failover_causes::FailoverCause;
 pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use requests::{HAND_OVER_PATIENCE, RequestError};
 pub use run::ExitReason;
-pub use staged_transfer::kept_data;
+pub use staged_transfer::{install_transfer, kept_data};
 pub use status::{ClusterView, PeerProgress, RoleName, RoleView, SlowPhase};
-pub use table_source::{TableSource, TableState};
+pub use table_source::{OfferError, TableSource, TableState};
 pub use transport::{
     Ack, BaseOffer, CatchUpMethod, CheckpointPart, CheckpointRequest, EPOCHS_MAX, Hello, PROTOCOL, PrimaryMessage,
     REQUEST_TABLES_MAX, Transport, TransportError, Welcome,
@@ -74,7 +76,6 @@ use incoming_tables::IncomingTables;
 use promise_file::PromiseFile;
 use retention::RetentionSlots;
 use ship::ReplicaStreams;
-use staged_transfer::StagedTransfer;
 
 /// Subdirectory of the data directory for files that are being sent, uploaded or tested. Each start removes it.
 pub const SCRATCH_DIR: &str = mainstay_engine::directory::SCRATCH_DIR;
@@ -298,19 +299,6 @@ impl Driver {
     }
 }
 
-/// Puts a complete transfer in the place of the data in `dir`, if there is one. [`Driver::new`] does that, too. Returns true if old
-/// data may have been deleted.
-///
-/// # Errors
-/// A damaged promise, or the operating system's.
-pub fn install_transfer(env: &Env, dir: &Path) -> Result<bool> {
-    let Some(transfer) = StagedTransfer::find(env, dir)? else { return Ok(false) };
-    let mut file = PromiseFile::read(env, dir)?.unwrap_or_default();
-    file.promise.catch_up_to = file.promise.catch_up_to.max(transfer.catch_up_to);
-    file.write(env, dir)?;
-    transfer.install(env, dir).map(|()| !transfer.keep)
-}
-
 /// Completes an interrupted transfer, makes sure that the directory belongs to this node, and counts the start.
 fn prepare_directory(env: &Env, settings: &DriverSettings) -> Result<PromiseFile> {
     mainstay_engine::fs::create_dir_synced(&*env.fs, &settings.dir).map_err(Error::from)?;
@@ -320,7 +308,7 @@ fn prepare_directory(env: &Env, settings: &DriverSettings) -> Result<PromiseFile
     staged_transfer::clean(env, &settings.dir)?;
     let has_data = Identity::read(env, &settings.dir)?.is_some();
     if file.had_data && !has_data {
-        // Without the records that it has acknowledged, it is another member (R2).
+        // The node has lost records that it has acknowledged, so an election must not count it as the member that had them (R2).
         tracing::warn!("the data is gone; this node joins its cluster again with a new disk id");
         file = PromiseFile { starts: file.starts, ..Default::default() };
     }

@@ -16,7 +16,7 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
-use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, EPOCHS_MAX};
+use super::transport::{CheckpointPart, CheckpointRequest, EPOCHS_MAX};
 use super::{Driver, SCRATCH_DIR, TableState};
 
 /// How long the receiver may accept nothing: longer than a slow disk takes to sync a large table.
@@ -87,22 +87,35 @@ impl Driver {
             return Err(format!("node {} has not fetched all of its own tables yet", self.me()));
         }
         let (out, peer) = part_channel();
-        if accepts_offer && let Some(base) = self.base_to_offer(&store).await {
-            let sent = out.send(vec![CheckpointPart::Offer(BaseOffer { cluster: own, base })]).await;
+        if accepts_offer && let Some(offer) = self.find_offer(&store).await {
+            // The offer is the whole response. The receiver then asks again, and names the tables that it can read in the repository.
+            let sent = out.send(vec![CheckpointPart::Offer(offer)]).await;
             out.end(sent);
             return Ok(peer);
         }
         let name = format!("seed-{:016x}", self.env.rng.next_u64());
         // Before the checkpoint is made, so that the log after it stays for the new node.
-        let slot = self.retain_log_for_transfer(&store, &name, store.applied().get());
+        let retained_after = store.applied().get();
+        let slot = self.retain_log_for_transfer(&store, &name, retained_after);
         let this = Arc::clone(self);
         mainstay_tasks::spawn(async move {
             let dir = store.dir().join(SCRATCH_DIR).join(name);
             let sent = this.send_checkpoint(store, dir.clone(), known, &out).await;
-            if let Err(why) = &sent {
-                tracing::warn!(why, "a checkpoint was not sent completely");
+            match &sent {
+                // Before the response ends, because the receiver can then say hello and claim the slot.
+                Ok(position) => {
+                    debug_assert!(
+                        retained_after <= position.lsn,
+                        "the slot does not retain the log after the checkpoint"
+                    );
+                    this.retain_log_after_transfer(*position, slot);
+                }
+                Err(why) => {
+                    tracing::warn!(why, "a checkpoint was not sent completely");
+                    drop(slot);
+                }
             }
-            out.end(sent.map(|position| this.retain_log_after_transfer(position, slot)));
+            out.end(sent.map(drop));
             spawn_blocking(move || this.env.fs.remove_dir_all(&dir));
         });
         Ok(peer)
@@ -119,7 +132,7 @@ impl Driver {
         let own = Arc::clone(&store);
         let files = store.tree().checkpoint_files(&dir);
         let made = blocking(move || make_checkpoint(&own, &dir)).await.map_err(|e| e.to_string())?;
-        let (epochs, Checkpoint { position, mut tables, manifest }) = made;
+        let MadeCheckpoint { checkpoint: Checkpoint { position, mut tables, manifest }, epochs } = made;
         let Identity { cluster, timeline } = store.identity();
         let mut chunk = vec![CheckpointPart::Start { cluster, timeline, position, epochs, manifest }];
         let known = BTreeSet::from_iter(known);
@@ -143,14 +156,20 @@ impl Driver {
     }
 }
 
-/// Makes a checkpoint in `dir`. Returns the newest epochs of the log, and the checkpoint.
-fn make_checkpoint(store: &Store, dir: &Path) -> Result<(Vec<(Epoch, Lsn)>, Checkpoint), Error> {
+struct MadeCheckpoint {
+    checkpoint: Checkpoint,
+    /// The newest epochs of the log. The receiver finds with them which of its own records belong to this history.
+    epochs: Vec<(Epoch, Lsn)>,
+}
+
+/// Makes a checkpoint in `dir`.
+fn make_checkpoint(store: &Store, dir: &Path) -> Result<MadeCheckpoint, Error> {
     if let Some(parent) = dir.parent() {
         store.env().fs.create_dir_all(parent).map_err(|e| Error::io("create", parent, e))?;
     }
     let mut epochs = store.epochs()?;
     epochs.drain(..epochs.len().saturating_sub(EPOCHS_MAX));
-    Ok((epochs, store.checkpoint(dir)?))
+    Ok(MadeCheckpoint { checkpoint: store.checkpoint(dir)?, epochs })
 }
 
 struct CheckpointReader {

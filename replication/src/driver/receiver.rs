@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mainstay_engine::Env;
 use mainstay_engine::directory::REPLACED;
 use mainstay_engine::restore::Builder;
-use mainstay_engine::store::Identity;
-use mainstay_engine::{Env, Position};
+use mainstay_engine::table::TableFile;
 use mainstay_tasks::blocking;
 use tokio::sync::{OwnedMutexGuard, mpsc};
 
-use super::checkpoint::{FetchResult, peer_error};
+use super::checkpoint::{CheckpointHeader, FetchResult, peer_error};
 use super::incoming_tables::{IncomingTables, SyncRequest, TableDigest, TableWriter};
 use super::staged_transfer::INCOMING;
-use super::transport::{CheckpointPart, REQUEST_TABLES_MAX, TransportError};
+use super::transport::{CheckpointPart, CheckpointRequest, REQUEST_TABLES_MAX, TransportError};
 use super::{Driver, SlowPhase, Trouble};
 
 /// Number of parts that are written at a time, while the next ones arrive.
@@ -37,22 +37,35 @@ pub(super) async fn next_part(parts: &mut CheckpointParts) -> FetchResult<Option
     }
 }
 
-/// Receives the next parts. If they are the last ones, also returns how the transfer has ended.
-async fn next_chunk(parts: &mut CheckpointParts) -> (Vec<CheckpointPart>, Option<FetchResult<()>>) {
-    let mut chunk = Vec::new();
-    while chunk.len() < CHUNK_PARTS {
-        match next_part(parts).await {
-            Ok(Some(part)) => chunk.push(part),
-            end => return (chunk, Some(end.map(drop))),
+/// Parts that are written together.
+struct Chunk {
+    parts: Vec<CheckpointPart>,
+    /// How the transfer has ended, if these are its last parts.
+    end: Option<FetchResult<()>>,
+}
+
+async fn next_chunk(arriving: &mut CheckpointParts) -> Chunk {
+    let mut parts = Vec::new();
+    while parts.len() < CHUNK_PARTS {
+        match next_part(arriving).await {
+            Ok(Some(part)) => parts.push(part),
+            end => return Chunk { parts, end: Some(end.map(drop)) },
         }
     }
-    (chunk, None)
+    Chunk { parts, end: None }
+}
+
+/// The result of writing a chunk.
+struct WrittenChunk {
+    /// The table to which the next bytes belong.
+    unfinished: Option<Box<TableWriter>>,
+    syncs: Vec<SyncRequest>,
 }
 
 /// One attempt to receive a transfer. The next attempt can begin only when the last thread has dropped this one.
 pub(super) struct TransferReceiver {
     pub(super) driver: Arc<Driver>,
-    pub(super) tables: OwnedMutexGuard<IncomingTables>,
+    tables: OwnedMutexGuard<IncomingTables>,
 }
 
 impl Drop for TransferReceiver {
@@ -62,8 +75,14 @@ impl Drop for TransferReceiver {
 }
 
 impl TransferReceiver {
-    /// Returns the hashes of the tables that earlier attempts have left.
-    pub(super) async fn verified_tables(self: &Arc<Self>) -> FetchResult<Vec<[u8; 32]>> {
+    /// Begins an attempt. Waits for an earlier one that was given up, because its threads may still be writing.
+    pub(super) async fn begin(driver: &Arc<Driver>) -> Arc<Self> {
+        let tables = Arc::clone(&driver.receiving).lock_owned().await;
+        Arc::new(Self { driver: Arc::clone(driver), tables })
+    }
+
+    /// Verifies the tables that earlier attempts have left. Returns the request for a plain transfer of all others.
+    pub(super) async fn prepare_request(self: &Arc<Self>) -> FetchResult<CheckpointRequest> {
         let this = Arc::clone(self);
         let unverified = blocking(move || this.tables.prepare()).await?;
         for (done, &id) in unverified.iter().enumerate() {
@@ -71,18 +90,42 @@ impl TransferReceiver {
             let this = Arc::clone(self);
             blocking(move || this.tables.verify(id)).await?;
         }
-        Ok(self.tables.list().iter().take(REQUEST_TABLES_MAX).map(|table| table.blake3).collect())
+        let tables = self.tables.list().iter().take(REQUEST_TABLES_MAX).map(|table| table.blake3).collect();
+        Ok(CheckpointRequest { cluster: self.driver.identity().cluster, tables, accepts_offer: false })
+    }
+
+    /// Whether a table has arrived, in this attempt or an earlier one.
+    pub(super) fn has(&self, table: &TableFile) -> bool {
+        self.tables.has(&table.into())
+    }
+
+    /// Fails unless all of `tables` have arrived. A response also ends without an error if it has left out a table.
+    pub(super) fn check_arrived(&self, tables: &[TableFile]) -> FetchResult<()> {
+        if tables.iter().all(|table| self.has(table)) { Ok(()) } else { peer_error("the peer has left out a table") }
     }
 
     /// Removes the tables that are not `wanted`, and checks that the disk has space for the missing ones. Those include `remote_bytes`
-    /// that the primary does not send. Blocks.
-    pub(super) fn make_room(&self, wanted: &[TableDigest], remote_bytes: u64) -> FetchResult<()> {
+    /// that the primary does not send.
+    pub(super) async fn make_room(self: &Arc<Self>, wanted: &[TableFile], remote_bytes: u64) -> FetchResult<()> {
+        let this = Arc::clone(self);
+        let wanted: Vec<_> = wanted.iter().map(TableDigest::from).collect();
+        blocking(move || {
+            this.tables.keep_only(&wanted)?;
+            let size = |tables: &[TableDigest]| tables.iter().fold(0_u64, |sum, table| sum.saturating_add(table.bytes));
+            let done = size(&this.tables.list());
+            let total = size(&wanted);
+            debug_assert!(done <= total, "a table that the checkpoint lacks was kept");
+            this.check_space(total - done)?;
+            this.report_start(done, total.saturating_sub(remote_bytes));
+            Ok(())
+        })
+        .await
+    }
+
+    /// Fails if the disk has no space for the missing tables and the first segment of the new log. Blocks.
+    fn check_space(&self, missing_bytes: u64) -> FetchResult<()> {
         let Driver { env, settings, .. } = &*self.driver;
-        self.tables.keep_only(wanted)?;
-        let size = |tables: &[TableDigest]| tables.iter().fold(0_u64, |sum, table| sum.saturating_add(table.bytes));
-        let done = size(&self.tables.list());
-        let total = size(wanted);
-        let needed = (total - done).saturating_add(settings.options.segment_bytes);
+        let needed = missing_bytes.saturating_add(settings.options.segment_bytes);
         // A file system that does not say is taken to have enough space.
         if let Some(free) = self.driver.space_for_transfer()
             && free < needed
@@ -98,7 +141,11 @@ impl TransferReceiver {
             };
             return peer_error(format!("the transfer needs {needed} MiB on this disk, {free} MiB are free{hint}"));
         }
-        let total = total.saturating_sub(remote_bytes);
+        Ok(())
+    }
+
+    /// Publishes that the tables are about to arrive. `done` of their `total` bytes are there already.
+    fn report_start(&self, done: u64, total: u64) {
         if done > 0 {
             tracing::info!(
                 bytes = done,
@@ -113,7 +160,6 @@ impl TransferReceiver {
         }
         *self.driver.slow_phase.lock() = Some(SlowPhase::Transfer { done, total });
         self.driver.set_transferred_bytes(done);
-        Ok(())
     }
 
     /// Receives, writes and syncs the tables, all three at the same time. After an error, the complete tables stay.
@@ -123,23 +169,24 @@ impl TransferReceiver {
         let (to_sync, mut unsynced) = mpsc::channel(backlog);
         let writing = async move {
             let mut table = None;
-            let (mut chunk, mut end) = next_chunk(&mut parts).await;
+            let mut chunk = next_chunk(&mut parts).await;
             loop {
                 let this = Arc::clone(self);
                 let to_sync = &to_sync;
+                let Chunk { parts: arrived, end } = chunk;
                 let written = async move {
-                    let (table, requests) = blocking(move || this.write(table, chunk)).await?;
-                    for request in requests {
+                    let WrittenChunk { unfinished, syncs } = blocking(move || this.write(table, arrived)).await?;
+                    for request in syncs {
                         to_sync.send(request).await.or_else(|_| peer_error("the tables cannot be synced"))?;
                     }
-                    FetchResult::Ok(table)
+                    FetchResult::Ok(unfinished)
                 };
                 if let Some(end) = end {
                     return written.await.and(end);
                 }
                 let (written, next) = tokio::join!(written, next_chunk(&mut parts));
                 table = written?;
-                (chunk, end) = next;
+                chunk = next;
             }
         };
         let syncing = async move {
@@ -158,11 +205,7 @@ impl TransferReceiver {
     }
 
     /// Writes parts without waiting for a sync. `table` is the one to which the next bytes belong. Blocks.
-    fn write(
-        &self,
-        mut table: Option<Box<TableWriter>>,
-        parts: Vec<CheckpointPart>,
-    ) -> FetchResult<(Option<Box<TableWriter>>, Vec<SyncRequest>)> {
+    fn write(&self, mut table: Option<Box<TableWriter>>, parts: Vec<CheckpointPart>) -> FetchResult<WrittenChunk> {
         let mut requests = Vec::new();
         for part in parts {
             table = match (part, table) {
@@ -194,19 +237,19 @@ impl TransferReceiver {
                 }
             };
         }
-        Ok((table, requests))
+        Ok(WrittenChunk { unfinished: table, syncs: requests })
     }
 
     /// Makes a store of the tables, all of which `env` can read. Blocks.
-    pub(super) fn build(&self, env: Env, identity: Identity, position: Position, manifest: &[u8]) -> FetchResult<()> {
+    pub(super) fn build(&self, env: Env, header: &CheckpointHeader) -> FetchResult<()> {
         let settings = &self.driver.settings;
         // If the tables do not open, the next attempt must not rely on them.
         self.tables.forget();
         self.tables.sync_names()?;
-        let builder = Builder::create(env, &settings.dir.join(INCOMING), &settings.options, Some(manifest))?;
-        if builder.position() != position {
+        let builder = Builder::create(env, &settings.dir.join(INCOMING), &settings.options, Some(&header.manifest))?;
+        if builder.position() != header.position {
             return peer_error("the checkpoint is not at the position that was announced");
         }
-        Ok(builder.finish_seed(identity)?)
+        Ok(builder.finish_seed(header.identity)?)
     }
 }

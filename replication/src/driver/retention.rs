@@ -39,7 +39,8 @@ impl Driver {
     /// Keeps the whole log until [`Driver::release_history`].
     pub(super) fn retain_history(&self, store: &Store) {
         let slot = store.log().slot("history", store.log().oldest().prev());
-        self.retention.lock().history = Some(slot);
+        let earlier = self.retention.lock().history.replace(slot);
+        debug_assert!(earlier.is_none(), "the node has opened a second store");
     }
 
     /// Declares that the log is part of the cluster's history, so that none of it must be saved as lost writes. The driver

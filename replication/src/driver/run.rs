@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::store::{Identity, Store};
-use mainstay_engine::{Error, Result};
+use mainstay_engine::{Error, Lsn, Result};
 use mainstay_tasks::{blocking, periodic};
 use tokio_util::sync::CancellationToken;
 
@@ -23,8 +23,9 @@ const TICK: Duration = Duration::from_millis(10);
 pub enum ExitReason {
     /// It was told to.
     Stopped,
-    /// A new transfer of the data is complete and replaces the old data at the next start.
-    Replaced,
+    /// A transfer is complete, but this driver cannot open it. Either the old store is still open, or some tables are in a repository,
+    /// and the driver's file system cannot read them. The next start installs the transfer and opens it.
+    RestartToOpenTransfer,
 }
 
 impl Driver {
@@ -89,8 +90,9 @@ impl Driver {
                         transfer = self.replace_if_needed(&store, &addr) => Some(transfer?),
                     };
                     if let Some(transfer) = transfer {
+                        // A vote would name the end of a log that is about to be replaced.
                         self.is_open.store(false, Ordering::Release);
-                        let Err(e) = transfer.complete().await else { return Ok(ExitReason::Replaced) };
+                        let Err(e) = transfer.complete().await else { return Ok(ExitReason::RestartToOpenTransfer) };
                         // The node must follow again at once, so it does not pause.
                         self.note_failed_transfer(e)?;
                         self.is_open.store(true, Ordering::Release);
@@ -189,22 +191,29 @@ impl Driver {
             // The reason why this node could not join is over, and the transfer may take long.
             self.set_trouble(None);
         }
-        let fetch = async {
-            let transfer = self.fetch_first_transfer(addr).await?;
-            Ok((transfer.has_remote_tables, transfer.complete().await?))
+        let transfer = match self.fetch_first_transfer(addr).await {
+            Ok(transfer) => transfer,
+            Err(e) => return self.fetch_failed(e).await.map(|()| None),
         };
-        match fetch.await {
-            // A node chooses its file system at the start.
-            Ok((true, _)) => return Ok(Some(ExitReason::Replaced)),
-            Ok((false, transfer)) => {
-                self.open_store(move |this| {
-                    transfer.install(&this.env, &this.settings.dir)?;
-                    this.open_existing()
-                })
-                .await?;
-            }
-            Err(e) => self.fetch_failed(e).await?,
+        let has_remote_tables = transfer.has_remote_tables();
+        let staged = match transfer.complete().await {
+            Ok(staged) => staged,
+            Err(e) => return self.fetch_failed(e).await.map(|()| None),
+        };
+        if has_remote_tables {
+            // The node chose its file system at the start, when it had no remote tables.
+            return Ok(Some(ExitReason::RestartToOpenTransfer));
         }
+        debug_assert_eq!(
+            staged.catch_up_to,
+            Lsn::ZERO,
+            "the catch-up LSN must be stored before the transfer is installed"
+        );
+        self.open_store(move |this| {
+            staged.install(&this.env, &this.settings.dir)?;
+            this.open_existing()
+        })
+        .await?;
         Ok(None)
     }
 

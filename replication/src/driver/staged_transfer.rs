@@ -11,6 +11,8 @@ use mainstay_engine::fs::{create_dir_synced, write_atomic};
 use mainstay_engine::store::{Store, final_if_sync};
 use mainstay_engine::{CommitTs, Env, Error, Lsn, Result};
 
+use super::promise_file::PromiseFile;
+
 /// Directory in which a transfer is received.
 pub(super) const INCOMING: &str = "incoming";
 /// The subdirectory of `incoming` that outlasts an interrupted transfer.
@@ -25,7 +27,7 @@ const COMPLETE: &str = "COMPLETE";
 const PARTS: [&str; 6] = ["IDENTITY", "EVIDENCE", "SCRUB", "log", TABLES, "manifest"];
 
 /// A complete transfer that waits to replace the node's data.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StagedTransfer {
     /// The LSN that the log must reach before the node can vouch for it. To be stored before [`StagedTransfer::install`].
     pub(super) catch_up_to: Lsn,
@@ -45,7 +47,13 @@ impl StagedTransfer {
     /// # Errors
     /// The operating system's. The old data stays in use then.
     pub(super) fn declare_complete(self, env: &Env, dir: &Path) -> Result<()> {
-        write_atomic(&*env.fs, &dir.join(INCOMING), COMPLETE, &self.encode()).map_err(Error::from)
+        let bytes = self.encode();
+        debug_assert_eq!(
+            Self::decode(&bytes).ok(),
+            Some(self),
+            "the next start would install another transfer than this one"
+        );
+        write_atomic(&*env.fs, &dir.join(INCOMING), COMPLETE, &bytes).map_err(Error::from)
     }
 
     /// Declares a transfer without any files complete, so that the old data is kept aside.
@@ -66,6 +74,11 @@ impl StagedTransfer {
         out
     }
 
+    fn decode(bytes: &[u8]) -> Result<Self> {
+        let mut c = Cursor::new(bytes);
+        Ok(Self { catch_up_to: Lsn(c.u64()?), keep: c.u8()? == 1, at: CommitTs(c.u64()?) })
+    }
+
     /// Looks for a complete transfer.
     ///
     /// # Errors
@@ -77,8 +90,7 @@ impl StagedTransfer {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             Err(e) => return Err(Error::io("read", &path, e)),
         };
-        let mut c = Cursor::new(&bytes);
-        Ok(Some(Self { catch_up_to: Lsn(c.u64()?), keep: c.u8()? == 1, at: CommitTs(c.u64()?) }))
+        Self::decode(&bytes).map(Some)
     }
 
     /// Replaces the node's data with the new data. After a crash it continues where it stopped.
@@ -130,6 +142,22 @@ impl StagedTransfer {
     }
 }
 
+/// Puts a complete transfer in the place of the data in `dir`, if there is one. [`Driver::new`](super::Driver::new) does that, too.
+/// Returns true if old data may have been deleted, and false if there was no transfer, or the old data is kept aside.
+///
+/// # Errors
+/// A damaged promise, or the operating system's.
+pub fn install_transfer(env: &Env, dir: &Path) -> Result<bool> {
+    let Some(transfer) = StagedTransfer::find(env, dir)? else { return Ok(false) };
+    // The new log can be shorter than the old one. The promise says so before the old log is gone, or the node would vouch for
+    // records that it no longer has (R4).
+    let mut file = PromiseFile::read(env, dir)?.unwrap_or_default();
+    file.promise.catch_up_to = file.promise.catch_up_to.max(transfer.catch_up_to);
+    file.write(env, dir)?;
+    transfer.install(env, dir)?;
+    Ok(!transfer.keep)
+}
+
 /// Removes what an interrupted transfer, or its installation, left. Tables that were not installed stay for the next transfer.
 ///
 /// # Errors
@@ -165,8 +193,13 @@ pub(super) fn discard(env: &Env, dir: &Path) -> Result<()> {
 pub fn kept_data(store: &Store) -> Result<Vec<(PathBuf, CommitTs)>> {
     let dir = store.dir();
     let names = store.env().fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-    let time = |name: &str| name.strip_prefix(REPLACED)?.parse().ok().map(CommitTs);
-    Ok(names.iter().filter_map(|name| Some((dir.join(name), time(name)?))).collect())
+    let mut kept = Vec::new();
+    for name in names {
+        if let Some(Ok(time)) = name.strip_prefix(REPLACED).map(str::parse) {
+            kept.push((dir.join(&name), CommitTs(time)));
+        }
+    }
+    Ok(kept)
 }
 
 #[cfg(test)]

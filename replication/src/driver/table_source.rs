@@ -5,20 +5,15 @@
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use async_trait::async_trait;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::store::Store;
 use mainstay_engine::table::TableFile;
-use mainstay_tasks::spawn_blocking;
 
 use super::Driver;
 use super::transport::BaseOffer;
 use crate::rule::DiskId;
-
-/// Maximum time to find the base backup to offer. The primary may have to read that in a repository that does not answer.
-const OFFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Where the tables of a node are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +26,24 @@ pub enum TableState {
     Stalled,
 }
 
-/// The repository of a node. Errors say why the node cannot use a base backup, and no method waits for more than seconds without progress.
+/// Why an empty node cannot use the base backup that its primary offers.
+#[derive(Debug, thiserror::Error)]
+pub enum OfferError {
+    /// The node has no repository.
+    #[error("this node was started without --repository")]
+    NoRepository,
+    /// The node could not read the base backup, keep it in the repository, or list its tables. The text says why.
+    #[error("{0}")]
+    Repository(String),
+    /// The checkpoint has no table of the base backup that the node lacks.
+    #[error("this node needs none of its tables")]
+    NoTableNeeded,
+    /// The engine could not make a store of the tables.
+    #[error(transparent)]
+    CannotOpen(mainstay_engine::Error),
+}
+
+/// The repository of a node. No method waits for more than seconds without progress.
 #[async_trait]
 pub trait TableSource: Send + Sync + fmt::Debug + 'static {
     /// Where the tables of this node are. Once they are local, they stay so.
@@ -51,20 +63,21 @@ pub trait TableSource: Send + Sync + fmt::Debug + 'static {
     fn accepts_offer(&self) -> bool;
 
     /// Returns the hashes of the tables of a base backup. `disk` is this node's.
-    async fn tables(&self, offer: BaseOffer, disk: DiskId) -> Result<Vec<[u8; 32]>, String>;
+    async fn table_hashes(&self, offer: BaseOffer, disk: DiskId) -> Result<Vec<[u8; 32]>, OfferError>;
 
-    /// Keeps some of those tables in the repository, and notes in `dir`'s directory of tables that they are there. Returns a file
-    /// system that has them. The next start of the node must use such a one, too. An attempt with the same `disk` replaces earlier ones.
-    async fn link(
+    /// Makes `tables` of a base backup a part of the store in `dir`, without downloading them: keeps them in the repository, and lists
+    /// them in `dir`'s directory of tables. Returns a file system that reads them there. The next start of the node must use such a
+    /// file system, too. An attempt with the same `disk` replaces earlier ones.
+    async fn attach_tables(
         &self,
         offer: BaseOffer,
         disk: DiskId,
         dir: &Path,
         tables: &[TableFile],
-    ) -> Result<Arc<dyn Fs>, String>;
+    ) -> Result<Arc<dyn Fs>, OfferError>;
 
     /// Reports why this node takes a full transfer, and stops keeping the tables. It accepts no further offer.
-    fn decline(&self, offer: BaseOffer, disk: DiskId, why: &str);
+    fn decline(&self, offer: BaseOffer, disk: DiskId, why: &OfferError);
 }
 
 impl Driver {
@@ -86,11 +99,5 @@ impl Driver {
         if let Some(source) = &self.settings.table_source {
             source.set_transferred_bytes(bytes);
         }
-    }
-
-    pub(super) async fn base_to_offer(&self, store: &Arc<Store>) -> Option<u128> {
-        let source = self.settings.table_source.clone()?;
-        let store = Arc::clone(store);
-        tokio::time::timeout(OFFER_TIMEOUT, spawn_blocking(move || source.base_to_offer(&store))).await.ok()?.ok()?
     }
 }

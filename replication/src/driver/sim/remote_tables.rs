@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::ms;
 use super::stories::{play, until_all_vote};
 use super::world::{DIR, World};
-use crate::driver::{BaseOffer, TableSource, TableState, install_transfer};
+use crate::driver::{BaseOffer, OfferError, TableSource, TableState, install_transfer};
 use crate::rule::{DiskId, Mode, Part};
 use crate::survival::DurabilityImpact;
 
@@ -51,8 +51,8 @@ impl Source {
         f(&mut self.0.upgrade().unwrap().repository.lock())
     }
 
-    fn fail(&self, method: &str) -> std::result::Result<(), String> {
-        if self.with(|r| r.fails == method) { Err(format!("{method} fails")) } else { Ok(()) }
+    fn fail(&self, method: &str) -> std::result::Result<(), OfferError> {
+        if self.with(|r| r.fails == method) { Err(OfferError::Repository(format!("{method} fails"))) } else { Ok(()) }
     }
 
     fn copy(&self, fs: &dyn Fs, dir: &Path, names: &[String]) -> Result<()> {
@@ -110,24 +110,24 @@ impl TableSource for Source {
         self.with(|r| !r.tables.is_empty() && r.declined.is_empty())
     }
 
-    async fn tables(&self, _: BaseOffer, _: DiskId) -> std::result::Result<Vec<[u8; 32]>, String> {
+    async fn table_hashes(&self, _: BaseOffer, _: DiskId) -> std::result::Result<Vec<[u8; 32]>, OfferError> {
         self.fail("tables")?;
         Ok(self.with(|r| r.tables.values().map(|table| blake3::hash(table).into()).collect()))
     }
 
-    async fn link(
+    async fn attach_tables(
         &self,
         _: BaseOffer,
         disk: DiskId,
         dir: &Path,
         tables: &[TableFile],
-    ) -> std::result::Result<Arc<dyn Fs>, String> {
+    ) -> std::result::Result<Arc<dyn Fs>, OfferError> {
         self.with(|r| r.points.insert(disk));
         let fs = self.0.upgrade().unwrap().fs(self.1);
         let dir = dir.join("tables");
         let names: Vec<_> = tables.iter().map(|table| table_name(table.id)).collect();
         let listed = write_atomic(&*fs, &dir, LIST, names.join("\n").as_bytes());
-        self.fail("link")?;
+        self.fail("attach")?;
         if self.fail("open").is_ok()
             && listed.map_err(Error::from).and_then(|()| self.copy(&*fs, &dir, &names)).is_err()
         {
@@ -137,9 +137,9 @@ impl TableSource for Source {
         Ok(fs)
     }
 
-    fn decline(&self, _: BaseOffer, disk: DiskId, why: &str) {
+    fn decline(&self, _: BaseOffer, disk: DiskId, why: &OfferError) {
         if !self.0.upgrade().unwrap().fs(self.1).power_is_off() {
-            self.with(|r| (r.points.remove(&disk), r.declined.push(why.to_owned())));
+            self.with(|r| (r.points.remove(&disk), r.declined.push(why.to_string())));
         }
     }
 }
@@ -214,7 +214,7 @@ fn an_empty_node_gets_no_table_of_the_base_backup_although_it_crashes_at_any_ste
 
 #[test]
 fn a_node_that_cannot_use_the_base_backup_says_why_and_takes_a_full_transfer() {
-    for (fails, why) in [("tables", "tables fails"), ("link", "link fails"), ("open", ".table")] {
+    for (fails, why) in [("tables", "tables fails"), ("attach", "attach fails"), ("open", ".table")] {
         play(async {
             let (w, _) = restored(1).await;
             w.repository.lock().fails = fails;

@@ -199,7 +199,7 @@ impl World {
             let ended = world.run(n).await;
             tracing::info!("the process ends with {ended:?}");
             match ended {
-                Ok(ExitReason::Replaced) => world.ledger.lock().seen.transfers += 1,
+                Ok(ExitReason::RestartToOpenTransfer) => world.ledger.lock().seen.transfers += 1,
                 Ok(ExitReason::Stopped) => {}
                 Err(e) => assert!(e.is_shortage() || world.fs(n).power_is_off(), "the node fails: {e}"),
             }

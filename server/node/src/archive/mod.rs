@@ -31,12 +31,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mainstay_backup::repository::NEWEST_DATA_FORMAT;
-use mainstay_backup::restore::remote::{FetchTask, RemainingFetch};
-use mainstay_backup::{ArchiveStatus, ArchiverOptions, WriterId};
+use mainstay_backup::restore::remote::RemainingFetch;
+use mainstay_backup::{ArchiveStatus, ArchiverOptions, RemoteTables, WriterId};
 use mainstay_engine::Epoch;
 use mainstay_engine::store::{Identity, Store};
 use mainstay_replication::configuration::NEWEST_FORMAT;
-use mainstay_replication::driver::Driver;
+use mainstay_replication::driver::{Driver, TableSource};
 use tokio::sync::watch;
 
 use crate::config::Config;
@@ -185,19 +185,11 @@ impl Archive {
         }
     }
 
-    /// Installs a complete transfer, opens the tables that are still in a repository, and starts to fetch them. With `accepts_offer`,
-    /// an empty node may start without the tables that its primary was restored from.
-    ///
-    /// # Errors
-    /// The transfer cannot be installed, or the list of these tables cannot be read.
-    pub(crate) fn open_tables(
-        &self,
-        config: &Config,
-        accepts_offer: bool,
-    ) -> anyhow::Result<(Arc<RepositoryTables>, Option<FetchTask>)> {
-        let (tables, fetch_task) =
-            RepositoryTables::open(config, &self.host, Arc::clone(&self.settings), accepts_offer)?;
-        Ok((Arc::clone(self.tables.get_or_init(|| Arc::new(tables))), fetch_task))
+    /// Returns the driver's access to the repository. Call it once. `remote` has the tables of this node that are still there. With
+    /// `accepts_offer`, an empty node may start without the tables that its primary was restored from.
+    pub(crate) fn table_source(&self, remote: Option<RemoteTables>, accepts_offer: bool) -> Arc<dyn TableSource> {
+        let create = || Arc::new(RepositoryTables::new(&self.host, Arc::clone(&self.settings), remote, accepts_offer));
+        Arc::<RepositoryTables>::clone(self.tables.get_or_init(create))
     }
 
     /// Prepares the data directory if this node is a standby.

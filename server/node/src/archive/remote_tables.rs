@@ -1,4 +1,6 @@
-//! The tables that this node reads in a repository: after its own instant restore, or because its primary has offered that base backup.
+//! Connects the driver, which knows no repository, with the tables that this node reads in one.
+//!
+//! A node has such tables after its own instant restore, or because it has accepted its primary's offer of that base backup.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,19 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mainstay_backup::restore::remote::{FetchTask, NodeRestorePoint, OfferedBase, RemainingFetch};
+use mainstay_backup::RemoteTables;
+use mainstay_backup::restore::remote::{OfferedBase, RemainingFetch};
 use mainstay_backup::supervisor::of_store::begun_recovery;
-use mainstay_backup::{Key, RemoteTables};
-use mainstay_engine::Env;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::store::Store;
 use mainstay_engine::table::TableFile;
-use mainstay_replication::driver::{BaseOffer, TableSource, TableState, install_transfer};
+use mainstay_replication::driver::{BaseOffer, OfferError, TableSource, TableState};
 use mainstay_replication::rule::DiskId;
 use mainstay_tasks::spawn;
 
 use super::settings::BackupSettings;
-use crate::config::Config;
 use crate::events::Kind;
 use crate::host::Host;
 
@@ -28,57 +28,30 @@ const OFFER_FOR: Duration = Duration::from_hours(24);
 
 /// Gives the driver access to the tables in this node's repository.
 #[derive(Debug)]
-pub(crate) struct RepositoryTables {
+pub(super) struct RepositoryTables {
     host: Host,
     settings: Arc<BackupSettings>,
     /// Set if some tables were in a repository when the node started.
     remote: Option<RemoteTables>,
     accepts_offer: AtomicBool,
-    /// Whether a transfer has replaced the node's data at this start.
-    pub(crate) is_replaced: bool,
 }
 
 impl RepositoryTables {
-    /// Opens the tables that are in a repository, and starts to fetch them.
-    pub(super) fn open(
-        config: &Config,
+    pub(super) fn new(
         host: &Host,
         settings: Arc<BackupSettings>,
+        remote: Option<RemoteTables>,
         accepts_offer: bool,
-    ) -> anyhow::Result<(Self, Option<FetchTask>)> {
-        let env = &host.env;
-        let dir = &config.data;
-        let key = config.key_file.as_deref().map(Key::read).transpose()?;
-        let connect = |url: &str| host.buckets.open(url, key.clone());
-        // A transfer replaces the list of the tables, so it does not matter if the old one is damaged.
-        let old_point = NodeRestorePoint::of(env, dir, connect).ok().flatten();
-        let is_replaced = install_transfer(env, dir)?;
-        let remote = RemoteTables::open(env, dir, connect)?;
-        if let Some(point) = old_point.filter(|_| is_replaced && remote.is_none()) {
-            spawn(point.remove());
-        }
-        let fetch_task = remote.as_ref().map(RemoteTables::fetch);
-        Ok((
-            Self { host: host.clone(), settings, remote, accepts_offer: accepts_offer.into(), is_replaced },
-            fetch_task,
-        ))
-    }
-
-    /// Returns the environment in which the store can read all tables.
-    pub(crate) fn env(&self) -> Env {
-        let env = self.host.env.clone();
-        match self.remote.clone() {
-            Some(remote) => Env { fs: Arc::new(remote), ..env },
-            None => env,
-        }
+    ) -> Self {
+        Self { host: host.clone(), settings, remote, accepts_offer: accepts_offer.into() }
     }
 
     pub(super) fn remaining(&self) -> Option<RemainingFetch> {
         self.remote.as_ref()?.remaining()
     }
 
-    fn base(&self, BaseOffer { cluster, base }: BaseOffer, disk: DiskId) -> Result<OfferedBase, String> {
-        let repository = self.settings.repository().ok_or("this node was started without --repository")?;
+    fn base(&self, BaseOffer { cluster, base }: BaseOffer, disk: DiskId) -> Result<OfferedBase, OfferError> {
+        let repository = self.settings.repository().ok_or(OfferError::NoRepository)?;
         Ok(OfferedBase::new(repository, cluster, base, disk.0))
     }
 }
@@ -94,6 +67,7 @@ impl TableSource for RepositoryTables {
     }
 
     fn free_bytes_with_reserved(&self, dir: &Path) -> Option<u64> {
+        // Unlike the file system with the remote tables, that of the host does not subtract their space.
         self.host.env.fs.free_bytes(dir).ok()
     }
 
@@ -104,6 +78,7 @@ impl TableSource for RepositoryTables {
     }
 
     fn base_to_offer(&self, store: &Store) -> Option<u128> {
+        // Every restore notes its base backup in the record of the recovery. That record is replicated, so a later primary has it, too.
         let recovery = begun_recovery(store)?;
         let age = Duration::from_micros(self.host.now_us().saturating_sub(recovery.ended_us));
         recovery.restored_base.filter(|_| age < OFFER_FOR).map(|base| base.0)
@@ -113,22 +88,24 @@ impl TableSource for RepositoryTables {
         self.accepts_offer.load(Ordering::Relaxed) && self.host.buckets.allows_blocking()
     }
 
-    async fn tables(&self, offer: BaseOffer, disk: DiskId) -> Result<Vec<[u8; 32]>, String> {
-        self.base(offer, disk)?.tables().await
+    async fn table_hashes(&self, offer: BaseOffer, disk: DiskId) -> Result<Vec<[u8; 32]>, OfferError> {
+        self.base(offer, disk)?.tables().await.map_err(OfferError::Repository)
     }
 
-    async fn link(
+    async fn attach_tables(
         &self,
         offer: BaseOffer,
         disk: DiskId,
         dir: &Path,
         tables: &[TableFile],
-    ) -> Result<Arc<dyn Fs>, String> {
-        Ok(Arc::new(self.base(offer, disk)?.link(&self.host.env, dir, tables).await?))
+    ) -> Result<Arc<dyn Fs>, OfferError> {
+        let base = self.base(offer, disk)?;
+        let remote = base.link(&self.host.env, dir, tables).await.map_err(OfferError::Repository)?;
+        Ok(Arc::new(remote))
     }
 
-    fn decline(&self, offer: BaseOffer, disk: DiskId, why: &str) {
-        // Otherwise, the removal could delete the restore point of a later attempt.
+    fn decline(&self, offer: BaseOffer, disk: DiskId, why: &OfferError) {
+        // All attempts of this node share one restore point. Without this, the removal below could delete it during a later attempt.
         self.accepts_offer.store(false, Ordering::Relaxed);
         let text = format!(
             "this node fetches all data from the primary, because it cannot use the restored base backup: {why}"

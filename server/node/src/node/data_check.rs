@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use mainstay_engine::ClusterId;
 use mainstay_engine::store::Identity;
-use mainstay_replication::driver::{Driver, ExitReason};
+use mainstay_replication::driver::Driver;
 use mainstay_replication::rule::Part;
 
+use super::RestartReason;
 use super::addresses::NodeAddresses;
 use crate::archive::Archive;
 use crate::config::Config;
@@ -125,7 +126,7 @@ pub(super) struct DataDirectoryCheck<'a> {
     pub(super) own_addr: String,
     /// The address that the port for peers is bound to.
     pub(super) bound: SocketAddr,
-    /// Read after the driver was created, because that may replace the data.
+    /// Read after a completed transfer was installed.
     pub(super) identity: Option<Identity>,
 }
 
@@ -136,12 +137,12 @@ impl DataDirectoryCheck<'_> {
 
     /// Repeats the check until another node agrees, and then compares the timelines of the members. Returns only if the
     /// node must restart to join a restored cluster.
-    pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<ExitReason> {
+    pub(super) async fn repeat(&self, archive: &Archive) -> anyhow::Result<RestartReason> {
         loop {
             match self.ask_others().await? {
                 PeerVerdict::Unknown => tokio::time::sleep(ASK_TIMEOUT).await,
                 PeerVerdict::Agree => break,
-                PeerVerdict::Restored => return Ok(ExitReason::Replaced),
+                PeerVerdict::Restored => return Ok(RestartReason::NewData),
             }
         }
         loop {

@@ -1,6 +1,7 @@
 //! Starts a node on a [`Host`], connects its parts, and stops it. It knows nothing of the process, so a simulation can run it.
 //!
 //! The caller locks the data directory. Then it calls [`RunningNode::start`], [`RunningNode::run`] and [`RunningNode::close`], in this order.
+//! `start.rs` has the steps of the start.
 
 mod addresses;
 mod data_check;
@@ -9,21 +10,20 @@ pub(crate) mod heal;
 mod lost_writes;
 mod new_cluster;
 mod observer;
+mod start;
 mod stop;
 mod takeover_time;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
 use mainstay_backup::restore::remote::FetchTask;
-use mainstay_engine::Env;
-use mainstay_engine::store::{Identity, Store, Workers};
-use mainstay_replication::core::CoreOptions;
-use mainstay_replication::driver::{Driver, DriverSettings, ExitReason, RoleName, Transport, give_up_disk};
-use mainstay_replication::policy::Policy;
-use mainstay_replication::rule::{NodeId, Part};
+use mainstay_engine::store::{Store, Workers};
+use mainstay_replication::driver::{Driver, ExitReason, RoleName, Transport};
+use mainstay_replication::rule::Part;
 use mainstay_tasks::{spawn, spawn_blocking};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -31,13 +31,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::{Endpoints, Node};
-use crate::archive::{self, ANSWER_TIMEOUT, Archive, Standby};
-use crate::config::{AnnouncedAddresses, Config};
+use crate::archive::{self, ANSWER_TIMEOUT, Standby};
+use crate::config::Config;
 use crate::directory;
 use crate::events::Kind;
 use crate::host::Host;
-use crate::service::Service;
-use data_check::{DataDirectoryCheck, PeerVerdict, check_mode, check_owner, check_part, check_witness};
+use data_check::{DataDirectoryCheck, check_mode};
 use new_cluster::ClusterFounder;
 
 /// Times from a signal until the last uploads are given up, and until the archive must have ended. The shipped services allow 60 s.
@@ -71,7 +70,7 @@ pub(crate) struct LaunchOptions {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestartReason {
-    /// The node's data was replaced or set aside.
+    /// The node has completed a transfer, or must set its data aside. The next start does the rest.
     NewData,
     /// The node was a standby, and was promoted to replace its cluster.
     Promoted,
@@ -87,7 +86,7 @@ impl From<ExitReason> for NodeExit {
     fn from(reason: ExitReason) -> Self {
         match reason {
             ExitReason::Stopped => Self::Stopped,
-            ExitReason::Replaced => Self::Restart(RestartReason::NewData),
+            ExitReason::RestartToOpenTransfer => Self::Restart(RestartReason::NewData),
         }
     }
 }
@@ -116,6 +115,7 @@ pub(crate) struct RunningNode<'a> {
     handed_over: Result<(), u64>,
     /// The result of the last uploads.
     archived: anyhow::Result<()>,
+    /// Downloads the remote tables until it is dropped.
     _fetching: Option<FetchTask>,
 }
 
@@ -125,77 +125,7 @@ impl Drop for RunningNode<'_> {
     }
 }
 
-impl<'a> RunningNode<'a> {
-    /// Checks the data, and starts replication. Returns `None` if the node has set its data aside instead, and must restart.
-    pub(crate) async fn start(
-        config: &'a Config,
-        host: &'a Host,
-        archive: Archive,
-        launch: LaunchOptions,
-    ) -> anyhow::Result<Option<Self>> {
-        host.events.open(&host.env, &config.data, config.node_id);
-        let (tables, _fetching) = archive.open_tables(config, !heal::is_repair(config, &host.env))?;
-        let env = tables.env();
-        // Its cluster has just sent the data. Nodes that restart together would wait for each other's answers.
-        let needs_check = !(tables.is_replaced && launch.restart.is_some());
-        let settings = DriverSettings {
-            core_options: replication_start(config, &launch, &env, archive.standby().is_some()),
-            dir: config.data.clone(),
-            directory: launch.directory,
-            moved: config.moved,
-            read_leases: config.read_leases,
-            options: config.engine_options(),
-            with_epoch: mainstay_backup::supervisor::of_store::decision_record,
-            table_source: Some(tables),
-        };
-        let own_addr = settings.core_options.addr.clone();
-        let driver = within(&launch.runtime, || Driver::new(env.clone(), settings, launch.transport))?;
-        if launch.endpoints.lacks_address {
-            // A member that has set its data aside has forgotten its cluster for a moment.
-            let has_set_data_aside = launch.restart.is_some() || heal::is_repair(config, &host.env);
-            addresses::check_without_address(config, has_set_data_aside || driver.cluster().configuration.is_some())?;
-        }
-        let identity = Identity::read(&env, &config.data)?;
-        let peers = &*host.peers;
-        let data_check = DataDirectoryCheck {
-            config,
-            driver: Arc::clone(&driver),
-            peers,
-            own_addr,
-            bound: launch.peer_addr,
-            identity,
-        };
-        if needs_check && data_check.ask_others().await? == PeerVerdict::Restored {
-            return set_data_aside(config, host, &driver).await.map(|()| None);
-        }
-        check_owner(config, &driver)?;
-        check_witness(config, &driver, identity.is_some())?;
-        check_part(config, &driver);
-        let new_cluster = ClusterFounder::prepare(config, host, &driver, &archive, identity.is_some());
-        let has_own_data = identity.is_some() && archive.standby().is_none();
-        if has_own_data {
-            archive.ownership.hold_back(&driver, launch.restart == Some(RestartReason::Promoted));
-        }
-        let service =
-            Service::new(config, Arc::clone(&driver), archive.sessions.archived().clone(), host.events.clone());
-        archive.ownership.inform(&driver, &service);
-        let end = CancellationToken::new();
-        Ok(Some(Self {
-            driving: within(&launch.runtime, || spawn(Arc::clone(&driver).run(end.clone()))),
-            node: Node::new(config, host, Arc::clone(&driver), service, archive, launch.endpoints),
-            driver,
-            end,
-            config,
-            is_restarted: launch.restart.is_some(),
-            has_own_data,
-            data_check,
-            new_cluster,
-            handed_over: Ok(()),
-            archived: Ok(()),
-            _fetching,
-        }))
-    }
-
+impl RunningNode<'_> {
     /// Runs until `stop` is canceled, or the node cannot go on. Then waits for its own tasks, and for the `tasks` of the caller.
     pub(crate) async fn run(
         &mut self,
@@ -212,9 +142,9 @@ impl<'a> RunningNode<'a> {
         let addresses = data_check.addresses();
         let ended = tokio::select! {
             ended = self.run_driver(stop, announce) => ended.map(NodeExit::from),
-            ended = data_check.repeat(&archive) => ended.map(NodeExit::from),
+            ended = data_check.repeat(&archive) => ended.map(NodeExit::Restart),
             ended = addresses.warn_if_unreachable(&data_check.driver) => ended,
-            ended = check_new_cluster(new_cluster) => ended.map(NodeExit::from),
+            ended = check_new_cluster(new_cluster) => ended.map(|never| match never {}),
             why = until_promoted(archive.standby()) => Ok(NodeExit::Restart(why)),
         };
         self.end.cancel();
@@ -359,13 +289,7 @@ impl<'a> RunningNode<'a> {
     }
 }
 
-/// Lets the tasks and timers that `start` creates belong to a runtime.
-fn within<T>(runtime: &Handle, start: impl FnOnce() -> T) -> T {
-    let _entered = runtime.enter();
-    start()
-}
-
-async fn check_new_cluster(node: Option<ClusterFounder<'_>>) -> anyhow::Result<ExitReason> {
+async fn check_new_cluster(node: Option<ClusterFounder<'_>>) -> anyhow::Result<Infallible> {
     match node {
         Some(node) => node.check().await,
         None => std::future::pending().await,
@@ -375,48 +299,6 @@ async fn check_new_cluster(node: Option<ClusterFounder<'_>>) -> anyhow::Result<E
 async fn until_promoted(standby: Option<&Standby>) -> RestartReason {
     let Some(standby) = standby else { return std::future::pending().await };
     if standby.ended().await { RestartReason::Promoted } else { RestartReason::NewData }
-}
-
-/// Returns this node's identity, and how it finds its cluster.
-fn replication_start(config: &Config, launch: &LaunchOptions, env: &Env, is_standby: bool) -> CoreOptions {
-    let announced = AnnouncedAddresses { config, bound_client: launch.client_addr, bound_peer: launch.peer_addr };
-    let join = config.join.iter().map(|addr| (NodeId(0), addr.clone()));
-    CoreOptions {
-        node: NodeId(config.node_id),
-        addr: announced.peer(),
-        client_addr: announced.client(),
-        zone: config.zone.clone().unwrap_or_default(),
-        contacts: config.peers.iter().map(|(id, addr)| (NodeId(*id), addr.clone())).chain(join).collect(),
-        part: config.part,
-        // A standby must never create a cluster.
-        join: is_standby || !config.join.is_empty(),
-        rejoin: config.rejoin,
-        degrade_after: config.degrade_after,
-        mode: config.mode,
-        min_in_sync: config.min_in_sync,
-        policy: Policy {
-            max_lag: config.max_lag,
-            accepts_loss: config.accepts_loss == Some(true),
-            ..Policy::default()
-        },
-        seed: env.rng.next_u64(),
-    }
-}
-
-/// Keeps the data of this node aside, because its cluster was restored from a backup. The process must restart then.
-async fn set_data_aside(config: &Config, host: &Host, driver: &Driver) -> anyhow::Result<()> {
-    let what = if driver.promise().part() == Some(Part::Witness) {
-        give_up_disk(&host.env, &config.data)?;
-        "the witness forgets its votes".to_owned()
-    } else {
-        driver.set_data_aside()?;
-        format!("the old data moves to a directory replaced-* in {}", config.data.display())
-    };
-    let text = format!(
-        "the cluster was restored from a backup without this node; {what}, and the node joins the restored cluster"
-    );
-    report_set_aside(host, text).await;
-    Ok(())
 }
 
 async fn report_set_aside(host: &Host, text: String) {

@@ -3,13 +3,14 @@
 //! A node is also empty if its disk was replaced, or if `--data` names the wrong directory. Then its repository or the copy
 //! belongs to a cluster, or other nodes still send messages for its old disk.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
 use mainstay_backup::{Error, Repository};
 use mainstay_replication::core::{Claim, Timeouts};
-use mainstay_replication::driver::{Driver, ExitReason, Trouble};
+use mainstay_replication::driver::{Driver, Trouble};
 use mainstay_status::format::text::shell_word;
 
 use crate::archive::Archive;
@@ -56,7 +57,7 @@ impl<'a> ClusterFounder<'a> {
     ///
     /// # Errors
     /// The node belongs to a cluster and cannot find it. Says what the operator can do.
-    pub(super) async fn check(&self) -> anyhow::Result<ExitReason> {
+    pub(super) async fn check(&self) -> anyhow::Result<Infallible> {
         tokio::select! {
             ended = self.check_empty() => ended,
             () = self.has_joined() => {
@@ -72,7 +73,7 @@ impl<'a> ClusterFounder<'a> {
         }
     }
 
-    async fn check_empty(&self) -> anyhow::Result<ExitReason> {
+    async fn check_empty(&self) -> anyhow::Result<Infallible> {
         let listened = tokio::time::sleep(LISTEN_TIME);
         let first = async {
             let repository = self.repository.as_ref()?;

@@ -151,9 +151,11 @@ impl Shell {
         Ok(Self { config, host, tls, admin_token, stop })
     }
 
+    /// Seeds a new standby, takes the ports and the data directory, and runs the node. [`RunningNode::start`] has the further steps.
     async fn run_node(&self) -> anyhow::Result<NodeExit> {
         let Self { config, host, tls, admin_token, stop } = self;
         let archive = Archive::new(config, host)?;
+        // A new standby first restores a base backup, which can take long. Meanwhile, only health checks get an answer.
         let http = if Standby::needs_seed(config, &host.env)? { HttpPort::bind(config).await? } else { None };
         let step = watch::Sender::new("starting".to_owned());
         let opening = archive.open_standby(config, &step);
