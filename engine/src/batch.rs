@@ -347,7 +347,7 @@ impl Batch {
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn decode(body: &[u8]) -> Result<Self, Malformed> {
         let mut ranges = false;
-        let (ops, count) = check(body, |op| ranges |= matches!(op, Op::DeleteRange { .. }))?;
+        let CheckedOps { ops, count } = check(body, |op| ranges |= matches!(op, Op::DeleteRange { .. }))?;
         Ok(Self { ops: ops.to_vec(), count, ranges })
     }
 }
@@ -356,6 +356,12 @@ impl Batch {
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     KeyRange::prefix(prefix).end.into_encoded()
+}
+
+/// The encoded operations of a valid batch, and their number.
+pub(crate) struct CheckedOps<'a> {
+    pub(crate) ops: &'a [u8],
+    pub(crate) count: usize,
 }
 
 /// Iterates over encoded operations that are known to be valid: from a [`Batch`], or after [`check`].
@@ -369,7 +375,7 @@ pub(crate) fn raw_ops(raw: &[u8]) -> impl Iterator<Item = Op<'_>> {
 ///
 /// # Errors
 /// `Malformed` if it violates the format or a limit.
-pub(crate) fn check<'a>(body: &'a [u8], mut see: impl FnMut(Op<'a>)) -> Result<(&'a [u8], usize), Malformed> {
+pub(crate) fn check<'a>(body: &'a [u8], mut see: impl FnMut(Op<'a>)) -> Result<CheckedOps<'a>, Malformed> {
     let mut c = Cursor::new(body);
     let count = usize::try_from(c.varint()?).map_err(|_| Malformed("operation count over bound"))?;
     // One more for the result of an exactly-once write.
@@ -385,7 +391,7 @@ pub(crate) fn check<'a>(body: &'a [u8], mut see: impl FnMut(Op<'a>)) -> Result<(
         see(op);
     }
     c.finish()?;
-    Ok((ops.take_rest(), count))
+    Ok(CheckedOps { ops: ops.take_rest(), count })
 }
 
 /// Iterates over an encoded batch without copying it. Use this only for batches that were validated before, or whose

@@ -12,12 +12,19 @@ use std::time::Duration;
 
 use crate::lsn::Lsn;
 
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WaiterKey {
+    lsn: Lsn,
+    /// Distinguishes the waiters for one LSN.
+    id: u64,
+}
+
 #[derive(Debug, Default)]
 struct Waiters {
     next_id: u64,
     closed: bool,
     // Ordered by LSN, so that raising the watermark wakes only the waiters it satisfies.
-    wakers: BTreeMap<(u64, u64), Waker>,
+    wakers: BTreeMap<WaiterKey, Waker>,
     blocked: usize,
 }
 
@@ -80,7 +87,7 @@ impl Watermark {
             return;
         }
         let mut w = self.waiters();
-        let rest = w.wakers.split_off(&(self.get().0.saturating_add(1), 0));
+        let rest = w.wakers.split_off(&WaiterKey { lsn: self.get().next(), id: 0 });
         let ready = std::mem::replace(&mut w.wakers, rest);
         self.inner.waiting.fetch_sub(ready.len(), Ordering::SeqCst);
         let blocked = w.blocked > 0;
@@ -168,7 +175,7 @@ impl Future for Reached {
             w.next_id += 1;
             w.next_id
         });
-        if w.wakers.insert((self.lsn.0, id), cx.waker().clone()).is_none() {
+        if w.wakers.insert(WaiterKey { lsn: self.lsn, id }, cx.waker().clone()).is_none() {
             mark.inner.waiting.fetch_add(1, Ordering::SeqCst);
         }
         // Check again after registering, since the watermark may have been raised in between.
@@ -181,7 +188,7 @@ impl Drop for Reached {
     fn drop(&mut self) {
         if let Some(id) = self.id {
             let mut w = self.mark.waiters();
-            if w.wakers.remove(&(self.lsn.0, id)).is_some() {
+            if w.wakers.remove(&WaiterKey { lsn: self.lsn, id }).is_some() {
                 self.mark.inner.waiting.fetch_sub(1, Ordering::SeqCst);
             }
         }

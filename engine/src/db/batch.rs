@@ -39,7 +39,7 @@ impl<'a> WriteBatch<'a> {
     /// Sets a key that disappears `ttl` after this call.
     pub fn put_with_ttl(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> &mut Self {
         self.db.open.has_ttl.store(true, Ordering::Relaxed);
-        self.changes.put(key.as_ref(), value.as_ref(), Some((self.db.store().time(), ttl)));
+        self.changes.put(key.as_ref(), value.as_ref(), Some(Lifetime { now: self.db.store().time(), ttl }));
         self
     }
 
@@ -73,11 +73,18 @@ pub(super) struct CheckedBatch {
     exceeded: Option<LimitError>,
 }
 
+/// A time to live, and the time from which it counts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lifetime {
+    pub(super) now: CommitTs,
+    pub(super) ttl: Duration,
+}
+
 impl CheckedBatch {
-    /// Sets a key. `life` is the current time and the time to live.
-    pub(super) fn put(&mut self, key: &[u8], data: &[u8], life: Option<(CommitTs, Duration)>) {
+    /// Sets a key, which expires if it has a lifetime.
+    pub(super) fn put(&mut self, key: &[u8], data: &[u8], life: Option<Lifetime>) {
         let micros = |ttl: Duration| u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX);
-        let expiry = life.map(|(now, ttl)| CommitTs(now.0.saturating_add(micros(ttl)).min(COMMIT_TS_MAX)));
+        let expiry = life.map(|Lifetime { now, ttl }| CommitTs(now.0.saturating_add(micros(ttl)).min(COMMIT_TS_MAX)));
         self.add(|batch| put_value(batch, key, &Value { expiry, metadata: &[], data }));
     }
 

@@ -35,8 +35,8 @@ pub(super) struct OpenDb {
     pub(super) gate: Arc<WriteGate>,
     failure: Failure,
     archiver: Mutex<ArchiverSlot>,
-    /// The expiry thread and the store's background workers; `None` after closing.
-    threads: Option<(WorkerThread, Workers)>,
+    /// `None` after closing.
+    threads: Option<Threads>,
     // Last field: the lock must be released after everything else is dropped.
     _lock: Box<dyn LockGuard>,
 }
@@ -50,6 +50,13 @@ enum ArchiverSlot {
     Running {
         _guard: Box<dyn Any + Send>,
     },
+}
+
+/// Dropping this stops the threads in the order of the fields.
+#[derive(Debug)]
+struct Threads {
+    _expirer: WorkerThread,
+    _workers: Workers,
 }
 
 impl OpenDb {
@@ -86,7 +93,8 @@ impl OpenDb {
             sweep: IndexSweep::new(expiry::INDEX),
         };
         let expirer = WorkerThread::spawn("expiry", Wake::new(), expirer);
-        let threads = Some((expirer.map_err(|e| Error::io("start a thread for", dir, e))?, workers));
+        let expirer = expirer.map_err(|e| Error::io("start a thread for", dir, e))?;
+        let threads = Some(Threads { _expirer: expirer, _workers: workers });
         let archiver = Mutex::new(ArchiverSlot::Absent { _slot: slot });
         Ok(Self {
             store,

@@ -4,7 +4,7 @@ use std::ops::RangeBounds;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::batch::CheckedBatch;
+use super::batch::{CheckedBatch, Lifetime};
 use super::{Db, Entry, Snapshot};
 use crate::tree::OverlayView;
 use crate::{Error, Result};
@@ -113,7 +113,7 @@ impl<'tx> Transaction<'tx> {
     /// As [`Transaction::put`].
     pub fn put_with_ttl(&mut self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Result<()> {
         self.has_ttl.store(true, Ordering::Relaxed);
-        self.changes.put(key.as_ref(), value.as_ref(), Some((self.overlay.ts(), ttl)));
+        self.changes.put(key.as_ref(), value.as_ref(), Some(Lifetime { now: self.overlay.ts(), ttl }));
         self.changes.batch().map(drop)
     }
 

@@ -18,7 +18,8 @@ const WRITES_PER_ENTRY: u64 = 2;
 /// Entries that a sweep step examines per index write since the previous step, clamped to `STEP_ENTRIES`. Small steps
 /// hardly delay other writes, but could not keep up with batches.
 const ENTRIES_PER_WRITE: u64 = 4;
-const STEP_ENTRIES: (u64, u64) = (1024, 65_536);
+const STEP_ENTRIES_MIN: u64 = 1024;
+const STEP_ENTRIES_MAX: u64 = 65_536;
 /// A sweep step ends early when its record reaches this fraction of a memtable, or after `STEP_TIME` on a slow disk.
 const RECORD_DIVISOR: u64 = 8;
 const STEP_TIME: Duration = Duration::from_millis(200);
@@ -88,7 +89,7 @@ impl IndexSweep {
         let mut stale = Vec::new();
         let mut bytes = 0;
         let count =
-            ((writes - pass.writes) * ENTRIES_PER_WRITE).clamp(STEP_ENTRIES.0.min(self.writes_min), STEP_ENTRIES.1);
+            ((writes - pass.writes) * ENTRIES_PER_WRITE).clamp(STEP_ENTRIES_MIN.min(self.writes_min), STEP_ENTRIES_MAX);
         let clock = &store.env().clock;
         let bytes_max = (store.tree().flush_bytes() / RECORD_DIVISOR).min(BATCH_BYTES_MAX as u64 / 2);
         let end = clock.monotonic() + STEP_TIME;

@@ -64,19 +64,31 @@ impl Dirs {
 #[derive(Debug)]
 struct OpenDir {
     path: PathBuf,
-    /// Device and inode. They show whether the path still names this directory.
-    id: (u64, u64),
+    /// Shows whether the path still names this directory.
+    id: FileId,
     file: fs::File,
     /// The error of a failed sync. Linux reports a failure only once per handle, but every caller that shares this
     /// handle must get it \[I3\].
     failed: Mutex<Option<String>>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
+}
+
+impl FileId {
+    fn of(meta: &fs::Metadata) -> Self {
+        Self { device: meta.dev(), inode: meta.ino() }
+    }
+}
+
 impl OpenDir {
     fn open(path: &Path) -> io::Result<Self> {
         let file = fs::File::open(path)?;
         let meta = file.metadata()?;
-        Ok(Self { path: path.to_owned(), id: (meta.dev(), meta.ino()), file, failed: Mutex::default() })
+        Ok(Self { path: path.to_owned(), id: FileId::of(&meta), file, failed: Mutex::default() })
     }
 
     fn sync(&self) -> io::Result<()> {
@@ -102,7 +114,7 @@ impl OsFs {
     /// Returns a handle on the directory at `path`, and reuses the open one if it is still the same directory.
     fn dir(&self, path: &Path) -> io::Result<Arc<OpenDir>> {
         let meta = fs::metadata(path)?;
-        let id = (meta.dev(), meta.ino());
+        let id = FileId::of(&meta);
         let mut dirs = lock(&self.dirs);
         let dir = match dirs.open.iter().position(|d| d.path == path) {
             Some(at) if dirs.open.get(at).is_some_and(|d| d.id == id) => dirs.open.remove(at),

@@ -70,6 +70,15 @@ impl fmt::Debug for Shared {
 #[derive(Debug)]
 pub struct SimFs(Shared);
 
+/// The result of [`SimFs::transferred`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transferred {
+    /// Number of bytes that were read from files.
+    pub read: u64,
+    /// Number of bytes that were written to files.
+    pub written: u64,
+}
+
 impl SimFs {
     /// Creates an empty disk. `seed` determines all random decisions.
     #[must_use]
@@ -174,7 +183,7 @@ impl SimFs {
 
     /// Returns the total number of bytes read and written.
     #[must_use]
-    pub fn transferred(&self) -> (u64, u64) {
+    pub fn transferred(&self) -> Transferred {
         self.0.disk().transferred()
     }
 

@@ -10,10 +10,10 @@ use super::{Finding, read_state, state_files};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::log::inspect::{
-    CutTailFile, IntentContent, LogFile, SegmentHeader, SegmentState, SegmentWalk, Unfinished, cut_tails,
-    find_evidence, headerless_damage, log_files, read_cut_intent,
+    AfterEnd, CutTailFile, DurableClaim, IntentContent, LogFile, SegmentHeader, SegmentState, SegmentWalk,
+    TruncationIntent, Unfinished, cut_tails, find_evidence, headerless_damage, log_files, read_cut_intent,
 };
-use crate::lsn::{Chain, Lsn, Position};
+use crate::lsn::{Lsn, Position};
 
 /// Bytes to verify in one step.
 const STEP_BYTES: u64 = 1 << 20;
@@ -99,7 +99,7 @@ pub fn check_log(fs: &dyn Fs, dir: &Path, known: Known) -> Result<LogCheck> {
     let mut check = Check { fs, log_dir, known, cut: None, out: LogCheck::default(), last: None, missing: None };
     match read_cut_intent(fs, &check.log_dir)? {
         IntentContent::None => {}
-        IntentContent::Cut(end, first) => check.cut = Some((end, first)),
+        IntentContent::Cut(intent) => check.cut = Some(intent),
         IntentContent::Damaged(f) => check.out.findings.push(f),
     }
     for file in log_files(fs, &check.log_dir)? {
@@ -136,7 +136,7 @@ struct Check<'a> {
     fs: &'a dyn Fs,
     log_dir: PathBuf,
     known: Known,
-    cut: Option<(Position, Chain)>,
+    cut: Option<TruncationIntent>,
     out: LogCheck,
     /// The reader of the last segment in `out.segments`.
     last: Option<SegmentWalk>,
@@ -174,7 +174,7 @@ impl Check<'_> {
             }
             SegmentState::Used(header) => self.segment(file, header),
             SegmentState::Blank => {
-                let before = self.out.segments.last().and_then(|s| s.file.header()).map(|h| (h.sequence, h.salt));
+                let before = self.out.segments.last().and_then(|s| s.file.header());
                 let end = self.out.end().map_or(self.base(), |p| p.lsn);
                 let Some(what) = headerless_damage(self.fs, &file.path, file.sequence, end, before)? else {
                     self.out.blank.push(file);
@@ -230,7 +230,7 @@ impl Check<'_> {
             }
             Some(_) => {}
         }
-        let mut walk = SegmentWalk::open(self.fs, &file.path, header, self.base(), self.cut)?;
+        let mut walk = SegmentWalk::open(self.fs, &file.path, header, Some(self.base()), self.cut)?;
         self.walk(&mut walk, &file)?;
         let records = walk.records;
         let end = walk.end;
@@ -301,7 +301,7 @@ impl Check<'_> {
 
     /// Returns whether the log ends at the position of a truncation in progress.
     fn at_intended_end(&self) -> bool {
-        self.cut.is_some_and(|(end, _)| self.out.end() == Some(end))
+        self.cut.is_some_and(|cut| self.out.end() == Some(cut.end))
     }
 
     /// Decides whether the end of the log is an incomplete write or damage.
@@ -313,7 +313,7 @@ impl Check<'_> {
             self.out.findings.retain(|f| f.lsn.is_none_or(|l| Some(l) <= self.out.cut.map(|c| c.lsn)));
             return Ok(());
         }
-        if let Some((end, _)) = self.cut.filter(|(end, _)| end.lsn >= self.end()) {
+        if let Some(TruncationIntent { end, .. }) = self.cut.filter(|cut| cut.end.lsn >= self.end()) {
             let what = format!("the log ends at LSN {}, before the end of the truncation in progress", self.end());
             self.fail(&self.log_dir.join("cut"), 0, Some(end.lsn), what);
         }
@@ -328,14 +328,14 @@ impl Check<'_> {
         let Some(mut last) = self.out.segments.pop() else { return Ok(()) };
         let path = last.file.path.clone();
         let mut reads = 0;
-        let (evidence, dirty) = loop {
+        let after = loop {
             let at = walk.invalid_frame().offset;
             let next = walk.end.lsn.next();
-            let (evidence, dirty) = find_evidence(self.fs, &path, walk.header.salt, at, next)?;
+            let after = find_evidence(self.fs, &path, walk.header.salt, at, next)?;
             reads += 1;
             // A running process may have written here since the last read.
-            if dirty == 0 || reads > READS_MAX || !walk.look_again()? {
-                break (evidence, dirty);
+            if after.unfinished_bytes == 0 || reads > READS_MAX || !walk.look_again()? {
+                break after;
             }
             self.walk(&mut walk, &last.file)?;
         };
@@ -345,24 +345,18 @@ impl Check<'_> {
         let end = last.end;
         let offset = last.end_offset;
         self.out.segments.push(last);
-        self.judge_end(&walk, (path, offset), end, (evidence, dirty));
+        self.judge_end(&walk, path, offset, end, after);
         Ok(())
     }
 
-    fn judge_end(
-        &mut self,
-        walk: &SegmentWalk,
-        (path, offset): (PathBuf, u64),
-        end: Position,
-        (evidence, dirty): (Option<(u64, Lsn)>, u64),
-    ) {
+    fn judge_end(&mut self, walk: &SegmentWalk, path: PathBuf, offset: u64, end: Position, after: AfterEnd) {
         if self.out.findings.iter().any(|f| f.path == path && f.offset == offset) {
             return;
         }
         let next = end.lsn.next();
         let why = walk.invalid_frame().what.map(|w| format!("{w}; ")).unwrap_or_default();
         let known = self.known.durable.max(walk.evidence).max(self.base());
-        if let Some((at, durable)) = evidence {
+        if let Some(DurableClaim { offset: at, durable }) = after.evidence {
             let what = format!(
                 "{why}no valid record here, but the frame at offset {at} proves that LSN {durable} was durable"
             );
@@ -370,8 +364,8 @@ impl Check<'_> {
         } else if end.lsn < known {
             let what = format!("{why}the log ends at LSN {}, but LSN {known} was durable", end.lsn);
             self.fail(&path, offset, Some(next), what);
-        } else if dirty > 0 {
-            self.out.unfinished = Some(Unfinished { path, offset, bytes: dirty, lsn: next });
+        } else if after.unfinished_bytes > 0 {
+            self.out.unfinished = Some(Unfinished { path, offset, bytes: after.unfinished_bytes, lsn: next });
         }
     }
 }

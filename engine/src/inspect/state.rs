@@ -41,7 +41,7 @@ pub fn state_files(fs: &Arc<dyn Fs>, dir: &Path) -> Result<StateFiles> {
         }
     }
     match read_evidence(&**fs, dir) {
-        Ok(evidence) => out.evidence = evidence,
+        Ok(evidence) => out.evidence = evidence.map(|known| (known.durable, known.committed)),
         Err(e) => out.findings.push(Finding::of(e, 0)?),
     }
     Ok(out)

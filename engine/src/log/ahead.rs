@@ -50,12 +50,19 @@ pub(super) struct WindowPremapper {
 
 #[derive(Debug, Default)]
 struct State {
-    wanted: Option<(Arc<Segment>, u64, u64)>,
+    wanted: Option<WantedRange>,
     made: Option<MappedRange>,
     /// The previous window. Unmapping is slow too, so the preparing thread does it.
     used: Option<MappedRange>,
     #[cfg(test)]
     taken: u32,
+}
+
+#[derive(Debug)]
+struct WantedRange {
+    segment: Arc<Segment>,
+    from: u64,
+    to: u64,
 }
 
 impl WindowPremapper {
@@ -70,7 +77,7 @@ impl WindowPremapper {
         let Some(wake) = self.maker.get() else { return };
         let before = {
             let mut state = lock(&self.state);
-            state.wanted = Some((Arc::clone(segment), from, to));
+            state.wanted = Some(WantedRange { segment: Arc::clone(segment), from, to });
             (state.made.take(), std::mem::replace(&mut state.used, used))
         };
         drop(before);
@@ -97,7 +104,7 @@ impl WindowPremapper {
     /// window itself then, and gets the error.
     pub(super) fn make(&self) -> bool {
         let mut state = lock(&self.state);
-        let Some((segment, from, to)) = state.wanted.take() else { return false };
+        let Some(WantedRange { segment, from, to }) = state.wanted.take() else { return false };
         // Done under the lock, so that a truncation waits and then discards this window.
         state.made = MappedRange::new(&segment, from, to).unwrap_or_default();
         let used = state.used.take();

@@ -169,8 +169,8 @@ fn cut_intent_seeds() -> Vec<Vec<u8>> {
 
 fn cut_tail(bytes: &[u8]) -> bool {
     let Some(name) = std::str::from_utf8(bytes).ok() else { return false };
-    let Some((epoch, from, to, committed)) = parse_cut_tail_name(name) else { return false };
-    assert_eq!(cut_tail_name(epoch, from, to, committed), name);
+    let Some(parsed) = parse_cut_tail_name(name) else { return false };
+    assert_eq!(cut_tail_name(parsed.epoch.0, parsed.from.0, parsed.to.0, parsed.committed), name);
     true
 }
 

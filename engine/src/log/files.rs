@@ -87,11 +87,18 @@ impl HeaderlessContent {
     }
 }
 
+/// The sequence number and the salt of a segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SegmentSalt {
+    pub(super) seq: u64,
+    pub(super) salt: u32,
+}
+
 /// The salt that segment `seq` would have, given the number and salt of an earlier segment. Both increase together.
-pub(super) fn expected_salt(before: Option<(u64, u32)>, seq: u64) -> Option<u32> {
+pub(super) fn expected_salt(before: Option<SegmentSalt>, seq: u64) -> Option<u32> {
     // A file with a much higher number was not created by this log.
-    let (number, salt) = before.filter(|(number, _)| seq.saturating_sub(*number) <= 1 << 16)?;
-    Some((number..seq).fold(salt, |s, _| segment::next_salt(s)))
+    let before = before.filter(|before| seq.saturating_sub(before.seq) <= 1 << 16)?;
+    Some((before.seq..seq).fold(before.salt, |s, _| segment::next_salt(s)))
 }
 
 /// The content of a segment, complete or read in windows.
@@ -116,7 +123,7 @@ pub(super) fn find_record(
 ) -> Result<HeaderlessContent> {
     let mut at = FRAMES_AT;
     let mut false_frames = 0;
-    let salt = frame_at(bytes, at, None)?.map(|(_, salt)| salt).or(expected);
+    let salt = frame_at(bytes, at, None)?.map(|frame| frame.salt).or(expected);
     loop {
         let rest = bytes.from(at, 1)?;
         if rest.is_empty() {
@@ -126,7 +133,7 @@ pub(super) fn find_record(
             at += blank as u64;
             continue;
         }
-        let Some((len, _)) = frame_at(bytes, at, salt)? else {
+        let Some(FoundFrame { len, .. }) = frame_at(bytes, at, salt)? else {
             at += 8;
             continue;
         };
@@ -145,15 +152,20 @@ pub(super) fn find_record(
     }
 }
 
-/// Returns the length and the salt of the frame at `at` if its header is valid and it ends within the segment.
-fn frame_at(bytes: &mut impl SegmentBytes, at: u64, salt: Option<u32>) -> Result<Option<(usize, u32)>> {
+struct FoundFrame {
+    len: usize,
+    salt: u32,
+}
+
+/// Returns the frame at `at` if its header is valid and it ends within the segment.
+fn frame_at(bytes: &mut impl SegmentBytes, at: u64, salt: Option<u32>) -> Result<Option<FoundFrame>> {
     let mut need = frame::HEADER_BYTES + 8;
     loop {
         let found = bytes.from(at, need)?;
         match frame::decode(found, salt) {
             Ok(f) => {
                 let salt = found.get(4..8).and_then(|s| s.first_chunk()).map_or(0, |s| u32::from_le_bytes(*s));
-                return Ok(Some((f.len, salt)));
+                return Ok(Some(FoundFrame { len: f.len, salt }));
             }
             // If there are fewer bytes than requested, the segment ends before the frame.
             Err(frame::FrameError::Short(n)) if found.len() >= need => need = n,

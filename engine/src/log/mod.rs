@@ -178,7 +178,8 @@ impl Log {
         sequence: u64,
         fill_body: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Position> {
-        self.append_quietly(kind, epoch, wall, (session, sequence), fill_body).inspect(|_| self.appended().wake())
+        self.append_quietly(kind, epoch, wall, SessionWrite { session, sequence }, fill_body)
+            .inspect(|_| self.appended().wake())
     }
 
     /// [`Log::append_with`] for a caller that wakes the waiters of [`Log::appended`] itself.
@@ -187,7 +188,7 @@ impl Log {
         kind: Kind,
         epoch: Epoch,
         wall: CommitTs,
-        write: (u64, u64),
+        write: SessionWrite,
         fill_body: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Position> {
         self.shared.append(kind, epoch, wall, write, fill_body)
@@ -444,7 +445,7 @@ impl Log {
 
     /// The size of the segments that neither the tables nor a pinned slot need, if the tables end at `flushed`.
     pub(crate) fn releasable_bytes(&self, flushed: Lsn) -> u64 {
-        self.shared.releasable(flushed).iter().map(|(_, bytes)| bytes).sum()
+        self.shared.releasable(flushed).iter().map(|segment| segment.bytes).sum()
     }
 
     /// Releases as few of the oldest segments as take `bytes`. The slots that need them are lost. Returns false, and does nothing,
@@ -550,6 +551,13 @@ impl Log {
         let segments = lock(&self.shared.segments);
         (segments.iter().map(|s| s.bytes).sum(), segments.len())
     }
+}
+
+/// The session of a client's write, and the write's number in it, as the header of a record has them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SessionWrite {
+    pub(crate) session: u64,
+    pub(crate) sequence: u64,
 }
 
 impl SharedLog {

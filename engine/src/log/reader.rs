@@ -147,7 +147,7 @@ impl Reader {
         let mut chunk = Chunk { first: Lsn::ZERO, last: Lsn::ZERO, bytes: Vec::new() };
         // There is another record in the files as long as the last one is below `upto`.
         while chunk.last < upto && chunk.bytes.len() < max_bytes.max(1) {
-            let (lsn, record) = frames.peek()?;
+            let NextRecord { lsn, record } = frames.peek()?;
             let full = !chunk.bytes.is_empty() && chunk.bytes.len() + record.len() > max_bytes;
             if lsn > upto || full {
                 break;
@@ -186,6 +186,12 @@ struct PeekedRecord {
     frame_len: usize,
 }
 
+/// The encoded record at a [`FrameCursor`].
+pub(super) struct NextRecord<'a> {
+    pub(super) lsn: Lsn,
+    pub(super) record: &'a [u8],
+}
+
 impl FrameCursor {
     /// Creates a cursor at or before the first record at or above `lsn`.
     pub(super) fn seek(shared: &Arc<SharedLog>, lsn: Lsn) -> Result<Self> {
@@ -202,13 +208,14 @@ impl FrameCursor {
         self.buf_at + self.at as u64
     }
 
-    /// Returns the LSN and the bytes of the next record, which must have been written before this call.
-    pub(super) fn peek(&mut self) -> Result<(Lsn, &[u8])> {
+    /// Returns the next record, which must have been written before this call.
+    pub(super) fn peek(&mut self) -> Result<NextRecord<'_>> {
         if self.peeked.frame_len == 0 {
             self.peeked = self.verify_next()?;
         }
         let start = self.at + frame::HEADER_BYTES;
-        Ok((self.peeked.lsn, self.buf.get(start..start + self.peeked.record_len).unwrap_or_default()))
+        let record = self.buf.get(start..start + self.peeked.record_len).unwrap_or_default();
+        Ok(NextRecord { lsn: self.peeked.lsn, record })
     }
 
     /// Moves to the next record, and verifies it.

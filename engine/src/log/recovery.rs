@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use super::ahead::WindowPremapper;
-use super::files::{SegmentCandidate, expected_salt, find, find_record, read_first, torn_len};
+use super::files::{SegmentCandidate, SegmentSalt, expected_salt, find, find_record, read_first, torn_len};
 use super::gate::GroupCommitGate;
-use super::segment::{self, BlankSegment, DecodedHeader, FRAMES_AT, Header, Segment};
+use super::segment::{self, BlankSegment, DecodedHeader, FRAMES_AT, Header, RecordPlace, Segment};
 use super::sink::SegmentSink;
 use super::sizes::{self, SegmentSizer};
 use super::slots::SlotRegistry;
@@ -112,7 +112,7 @@ struct ScannedSegment {
     path: PathBuf,
     file: Arc<dyn File>,
     header: Header,
-    index: Vec<(Lsn, u64)>,
+    index: Vec<RecordPlace>,
     /// The offset at which the valid frames end.
     end: u64,
     header_only: bool,
@@ -123,8 +123,8 @@ struct LogScan<'a> {
     log_dir: &'a Path,
     base: Position,
     intent: Option<TruncationIntent>,
-    /// Where the end of the intended truncation was found: the index in `scanned`, and the offset.
-    cut_at: Option<(usize, u64)>,
+    /// Where the end of the intended truncation was found.
+    cut_at: Option<ScannedPlace>,
     truncation_pending: bool,
     scanned: Vec<ScannedSegment>,
     /// The first missing sequence number. A gap among unused segments is harmless, because their removal may reach
@@ -142,10 +142,23 @@ struct LogScan<'a> {
     records: u64,
     /// The highest LSN that the log itself proves to be durable.
     evidence: Lsn,
-    /// Frames of the last segment that are above `evidence`: LSN and offset.
-    unproven: VecDeque<(Lsn, u64)>,
+    /// Frames of the last segment that are above `evidence`.
+    unproven: VecDeque<RecordPlace>,
     /// Whether the log has a different record than the tables at `base.lsn`.
     history_differs: bool,
+}
+
+#[derive(Clone, Copy)]
+struct ScannedPlace {
+    /// An index in [`LogScan::scanned`].
+    segment: usize,
+    offset: u64,
+}
+
+struct ValidFrame {
+    /// Offset of the next frame.
+    next: u64,
+    content: FrameContent,
 }
 
 enum FrameContent {
@@ -300,7 +313,7 @@ impl<'a> LogScan<'a> {
     /// Handles a segment without a header. It was prepared but never used, unless it contains a record above the end
     /// of the log: then its header is damaged. Frames from an earlier use of the file are older than that.
     fn headerless(&mut self, seq: u64, mut bytes: &[u8], path: PathBuf) -> Result<()> {
-        let before = self.scanned.last().map(|w| (w.header.seq, w.header.salt));
+        let before = self.scanned.last().map(|w| SegmentSalt { seq: w.header.seq, salt: w.header.salt });
         match find_record(&mut bytes, self.end.lsn, expected_salt(before, seq))?.damage() {
             None => {
                 self.unused.push(path);
@@ -313,7 +326,7 @@ impl<'a> LogScan<'a> {
     /// Notes that the log reaches `position`, and that the next frame starts at `offset` of the last segment.
     fn note_position(&mut self, position: Position, offset: u64) {
         if self.intent.is_some_and(|i| i.end == position) {
-            self.cut_at = self.scanned.len().checked_sub(1).map(|i| (i, offset));
+            self.cut_at = self.scanned.len().checked_sub(1).map(|segment| ScannedPlace { segment, offset });
         }
         self.history_differs |= position.lsn == self.base.lsn && position != self.base;
     }
@@ -321,10 +334,10 @@ impl<'a> LogScan<'a> {
     fn frames(&mut self) {
         let bytes = std::mem::take(&mut self.last_bytes);
         let mut at = FRAMES_AT;
-        while let Some((next, content)) = self.frame(&bytes, at) {
+        while let Some(ValidFrame { next, content }) = self.frame(&bytes, at) {
             match content {
                 FrameContent::Record(position) => {
-                    self.unproven.push_back((position.lsn, at));
+                    self.unproven.push_back(RecordPlace { lsn: position.lsn, offset: at });
                     if let Some(w) = self.scanned.last_mut() {
                         segment::index_push(&mut w.index, position.lsn, at);
                     }
@@ -338,7 +351,7 @@ impl<'a> LogScan<'a> {
                 }
                 FrameContent::Mark => {}
             }
-            while self.unproven.front().is_some_and(|(lsn, _)| *lsn <= self.evidence) {
+            while self.unproven.front().is_some_and(|record| record.lsn <= self.evidence) {
                 self.unproven.pop_front();
             }
             at = next;
@@ -349,8 +362,8 @@ impl<'a> LogScan<'a> {
         self.last_bytes = bytes;
     }
 
-    /// Returns the frame at `at` and the offset of the next; `None` if it is invalid or does not continue the log.
-    fn frame(&mut self, bytes: &[u8], at: u64) -> Option<(u64, FrameContent)> {
+    /// Returns the frame at `at`; `None` if it is invalid or does not continue the log.
+    fn frame(&mut self, bytes: &[u8], at: u64) -> Option<ValidFrame> {
         let salt = self.scanned.last()?.header.salt;
         let f = frame::decode(bytes.get(usize::try_from(at).ok()?..)?, Some(salt)).ok()?;
         let next = at + f.len as u64;
@@ -359,17 +372,17 @@ impl<'a> LogScan<'a> {
         }
         if f.record.is_empty() {
             self.evidence = self.evidence.max(f.durable);
-            return Some((next, FrameContent::Mark));
+            return Some(ValidFrame { next, content: FrameContent::Mark });
         }
         let record = Record::decode(f.record).ok()?;
         if record.bytes.len() != f.record.len() || (record.follows(&self.end).is_err() && !planted(Bug::IgnoreChain)) {
             return None;
         }
         if self.at_truncation() && self.intent.is_some_and(|i| i.first_cut == record.chain) {
-            return Some((at, FrameContent::Cut));
+            return Some(ValidFrame { next: at, content: FrameContent::Cut });
         }
         self.evidence = self.evidence.max(f.durable);
-        Some((next, FrameContent::Record(record.position())))
+        Some(ValidFrame { next, content: FrameContent::Record(record.position()) })
     }
 
     /// Decides whether the log ends in a torn tail or in corruption.
@@ -425,8 +438,8 @@ impl<'a> LogScan<'a> {
     fn repair(mut self, options: &Options, dir: &Path) -> Result<(Log, Recovered)> {
         let finished_cut = self.truncation_pending;
         self.unused.splice(0..0, std::mem::take(&mut self.released));
-        if let Some((i, offset)) = self.cut_at.filter(|_| finished_cut) {
-            self.unused.splice(0..0, self.scanned.split_off(i + 1).into_iter().map(|w| w.path));
+        if let Some(ScannedPlace { segment, offset }) = self.cut_at.filter(|_| finished_cut) {
+            self.unused.splice(0..0, self.scanned.split_off(segment + 1).into_iter().map(|w| w.path));
             if let Some(w) = self.scanned.last_mut() {
                 w.end = offset;
                 self.last_bytes = read_first(&*w.file, &w.path, w.header.bytes)?;
@@ -465,21 +478,28 @@ impl<'a> LogScan<'a> {
         let rest = self.last_bytes.get(start..).unwrap_or_default();
         let dirty = torn_len(rest, last.header.salt);
         last.file.write_all_at(&last.header.encode(), 0).map_err(|e| io("write", e))?;
-        if let Some((_, from)) = self.unproven.front()
+        if let Some(RecordPlace { offset: from, .. }) = self.unproven.front()
             && let Some(bytes) = usize::try_from(*from).ok().and_then(|from| self.last_bytes.get(from..start))
         {
             last.file.write_all_at(bytes, *from).map_err(|e| io("write", e))?;
         }
-        let place = (&*last.file, last.path.as_path());
         // After a truncation with a failed sync, the zeros may exist only in the page cache, so write all of them
         // again.
         let to = if self.truncation_pending { last.header.bytes } else { last.end + dirty as u64 };
-        let range = (last.end, to);
-        truncate::finish(self.env, self.log_dir, self.unused.clone().into_iter(), place, range)?;
-        let path = last.path.clone();
-        let offset = last.end;
-        let lsn = self.end.lsn.next();
-        Ok((dirty > 0).then_some(TornTail { path, offset, bytes: dirty as u64, lsn }))
+        truncate::finish(
+            self.env,
+            self.log_dir,
+            self.unused.clone().into_iter(),
+            &*last.file,
+            &last.path,
+            last.end..to,
+        )?;
+        Ok((dirty > 0).then(|| TornTail {
+            path: last.path.clone(),
+            offset: last.end,
+            bytes: dirty as u64,
+            lsn: self.end.lsn.next(),
+        }))
     }
 
     fn create(&self, bytes: u64) -> Result<ScannedSegment> {

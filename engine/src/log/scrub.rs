@@ -59,15 +59,13 @@ impl SegmentScrub {
         let Some(segment) = self.segment.upgrade() else { return ScrubStep::Gone };
         let stepped = match &mut self.walk {
             Some(walk) => walk.step(bytes),
-            None => {
-                match SegmentWalk::open(&*self.shared.env.fs, &self.path, segment.header().into(), Lsn::MAX, None) {
-                    Ok(walk) => {
-                        self.walk = Some(walk);
-                        return ScrubStep::Read(0);
-                    }
-                    Err(e) => Err(e),
+            None => match SegmentWalk::open(&*self.shared.env.fs, &self.path, segment.header().into(), None, None) {
+                Ok(walk) => {
+                    self.walk = Some(walk);
+                    return ScrubStep::Read(0);
                 }
-            }
+                Err(e) => Err(e),
+            },
         };
         let found = match stepped {
             Ok(Some(read)) => return ScrubStep::Read(read),

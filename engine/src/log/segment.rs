@@ -243,6 +243,13 @@ impl BlankSegment {
     }
 }
 
+/// Where the frame of a record starts in its segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RecordPlace {
+    pub(super) lsn: Lsn,
+    pub(super) offset: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) seq: u64,
@@ -252,7 +259,7 @@ pub(super) struct Segment {
     pub(super) salt: u32,
     /// The position before the first record.
     pub(super) base: Position,
-    index: Mutex<Vec<(Lsn, u64)>>,
+    index: Mutex<Vec<RecordPlace>>,
     /// Frames below this offset need no index entry, so that most appends do not take the lock.
     next_noted: AtomicU64,
     header_synced: AtomicBool,
@@ -260,7 +267,7 @@ pub(super) struct Segment {
 
 impl Segment {
     /// Creates a segment that recovery has found.
-    pub(super) fn recovered(path: PathBuf, file: Arc<dyn File>, h: &Header, index: Vec<(Lsn, u64)>) -> Self {
+    pub(super) fn recovered(path: PathBuf, file: Arc<dyn File>, h: &Header, index: Vec<RecordPlace>) -> Self {
         Self {
             seq: h.seq,
             path,
@@ -304,24 +311,24 @@ impl Segment {
     /// Returns the offset of a frame at or before the first record at or above `lsn`.
     pub(super) fn seek(&self, lsn: Lsn) -> u64 {
         let index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
-        let after = index.partition_point(|(l, _)| *l <= lsn);
-        after.checked_sub(1).and_then(|i| index.get(i)).map_or(FRAMES_AT, |(_, offset)| *offset)
+        let after = index.partition_point(|entry| entry.lsn <= lsn);
+        after.checked_sub(1).and_then(|i| index.get(i)).map_or(FRAMES_AT, |entry| entry.offset)
     }
 
     /// Removes index entries above `lsn`.
     pub(super) fn forget_above(&self, lsn: Lsn) {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner).retain(|(l, _)| *l <= lsn);
+        self.index.lock().unwrap_or_else(PoisonError::into_inner).retain(|entry| entry.lsn <= lsn);
         self.next_noted.store(0, Ordering::Relaxed);
     }
 }
 
 /// Adds an index entry if the last one is far enough away. Returns the lowest offset of the next entry.
-pub(super) fn index_push(index: &mut Vec<(Lsn, u64)>, lsn: Lsn, offset: u64) -> u64 {
-    let next = index.last().map_or(FRAMES_AT, |(_, o)| *o) + INDEX_EVERY;
+pub(super) fn index_push(index: &mut Vec<RecordPlace>, lsn: Lsn, offset: u64) -> u64 {
+    let next = index.last().map_or(FRAMES_AT, |entry| entry.offset) + INDEX_EVERY;
     if offset < next {
         return next;
     }
-    index.push((lsn, offset));
+    index.push(RecordPlace { lsn, offset });
     offset + INDEX_EVERY
 }
 

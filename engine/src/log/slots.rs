@@ -13,6 +13,8 @@ use crate::lsn::Lsn;
 /// A slot keeps its allowance while its segments take at most this fraction of the files that the process may open. Tables and
 /// connections need the rest, also the connection that lets the slot advance.
 const OPEN_FILES_DIVISOR: u64 = 4;
+/// The allowance or limit with which a caller says that a slot may retain any amount of log.
+const UNLIMITED_BYTES: u64 = u64::MAX;
 
 /// The state of a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,11 +115,25 @@ struct Lag {
     segments: u64,
 }
 
+/// A segment in use, which has the records after `base`.
+struct RetainedSegment {
+    base: Lsn,
+    used_bytes: u64,
+}
+
+/// A segment that may be deleted, with the LSN of its last record.
+pub(super) struct ReleasableSegment {
+    end: Lsn,
+    pub(super) bytes: u64,
+}
+
 impl Lag {
-    /// `in_use` has the base LSN and the size of each segment.
-    fn of(in_use: &[(Lsn, u64)], at: Lsn) -> Self {
-        let after = in_use.iter().filter(|(base, _)| *base >= at);
-        after.fold(Self::default(), |lag, (_, bytes)| Self { bytes: lag.bytes + bytes, segments: lag.segments + 1 })
+    fn of(in_use: &[RetainedSegment], at: Lsn) -> Self {
+        let after = in_use.iter().filter(|segment| segment.base >= at);
+        after.fold(Self::default(), |lag, segment| Self {
+            bytes: lag.bytes + segment.used_bytes,
+            segments: lag.segments + 1,
+        })
     }
 }
 
@@ -200,31 +216,32 @@ impl SharedLog {
         let of_files = self.allowed_segments().saturating_sub(lag.segments).saturating_mul(self.segment_bytes_max);
         let of_files = of_files.max(self.retained_bytes.saturating_sub(lag.bytes));
         let rooms = [
-            (limit < u64::MAX).then_some(SlotRoom { bytes: limit.saturating_sub(lag.bytes), bound: SlotBound::Limit }),
+            (limit < UNLIMITED_BYTES)
+                .then_some(SlotRoom { bytes: limit.saturating_sub(lag.bytes), bound: SlotBound::Limit }),
             (!slot.is_pinned).then_some(SlotRoom { bytes: disk_bytes, bound: SlotBound::Disk }),
             (!slot.is_pinned).then_some(SlotRoom { bytes: of_files, bound: SlotBound::OpenFiles }),
         ];
         rooms.into_iter().flatten().min_by_key(|room| room.bytes)
     }
 
-    /// Returns the end and the size of each segment that neither the tables nor a pinned slot need, oldest first.
-    pub(super) fn releasable(&self, flushed: Lsn) -> Vec<(Lsn, u64)> {
+    /// Returns the segments that neither the tables nor a pinned slot need, oldest first.
+    pub(super) fn releasable(&self, flushed: Lsn) -> Vec<ReleasableSegment> {
         let floor = self.slots.pinned_floor().min(flushed);
         let segments = lock(&self.segments);
         let with_next = segments.iter().zip(segments.iter().skip(1));
         let releasable = with_next.take_while(|(_, next)| next.base.lsn <= floor && next.header_synced());
-        releasable.map(|(segment, next)| (next.base.lsn, segment.bytes)).collect()
+        releasable.map(|(segment, next)| ReleasableSegment { end: next.base.lsn, bytes: segment.bytes }).collect()
     }
 
     /// Deletes as few of the oldest segments as free `bytes`. The slots that need them are lost. Returns false, and does nothing,
     /// if there is less to delete.
     pub(super) fn give_up(&self, flushed: Lsn, bytes: u64) -> Result<bool> {
         let mut freed = 0;
-        let last = self.releasable(flushed).into_iter().find(|(_, segment_bytes)| {
-            freed += segment_bytes;
+        let last = self.releasable(flushed).into_iter().find(|segment| {
+            freed += segment.bytes;
             freed >= bytes
         });
-        let Some((end, _)) = last else { return Ok(false) };
+        let Some(ReleasableSegment { end, .. }) = last else { return Ok(false) };
         self.release_without(end, usize::MAX, |slot| !slot.is_pinned && slot.info.at < end)?;
         Ok(true)
     }
@@ -281,15 +298,18 @@ impl SharedLog {
 
     /// Total size of the segments whose base is in `from..to`.
     pub(super) fn bytes_between(&self, from: Lsn, to: Lsn) -> u64 {
-        self.retained().iter().filter(|(base, _)| (from..to).contains(base)).map(|(_, bytes)| bytes).sum()
+        self.retained().iter().filter(|s| (from..to).contains(&s.base)).map(|s| s.used_bytes).sum()
     }
 
-    /// The base LSN and the used bytes of each segment.
-    fn retained(&self) -> Vec<(Lsn, u64)> {
+    fn retained(&self) -> Vec<RetainedSegment> {
         let used = lock(&self.head).offset;
         let segments = lock(&self.segments);
         let newest = segments.len().saturating_sub(1);
-        segments.iter().enumerate().map(|(i, s)| (s.base.lsn, if i == newest { used } else { s.bytes })).collect()
+        segments
+            .iter()
+            .enumerate()
+            .map(|(i, s)| RetainedSegment { base: s.base.lsn, used_bytes: if i == newest { used } else { s.bytes } })
+            .collect()
     }
 
     fn pop_released(&self, flushed: Lsn, lags_too_far: impl Fn(&Entry) -> bool) -> Option<Arc<super::Segment>> {

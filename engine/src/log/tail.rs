@@ -18,33 +18,45 @@ const UNREAD_BYTES: usize = 4 * BLOCK_BYTES;
 #[derive(Debug, Default)]
 struct Block {
     bytes: Vec<u8>,
-    /// LSN and offset of each record. LSNs increase, but may jump.
-    starts: Vec<(Lsn, u32)>,
+    /// LSNs increase, but may jump.
+    starts: Vec<RecordStart>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RecordStart {
+    lsn: Lsn,
+    offset: u32,
+}
+
+/// Consecutive records of a block.
+struct Selection {
+    range: Range<usize>,
+    first: Lsn,
+    last: Lsn,
 }
 
 impl Block {
     fn memory(&self) -> usize {
-        self.bytes.capacity() + self.starts.capacity() * size_of::<(Lsn, u32)>()
+        self.bytes.capacity() + self.starts.capacity() * size_of::<RecordStart>()
     }
 
     fn last(&self) -> Lsn {
-        self.starts.last().map_or(Lsn::ZERO, |(l, _)| *l)
+        self.starts.last().map_or(Lsn::ZERO, |record| record.lsn)
     }
 
-    /// Selects the records in `from..=upto`, at most `max_bytes` but at least one. Returns their byte range and the
-    /// first and last LSN.
-    fn select(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Option<(Range<usize>, Lsn, Lsn)> {
-        let i = self.starts.partition_point(|(l, _)| *l < from);
-        let (first, start) = *self.starts.get(i)?;
+    /// Selects the records in `from..=upto`, at most `max_bytes` but at least one.
+    fn select(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Option<Selection> {
+        let i = self.starts.partition_point(|record| record.lsn < from);
+        let RecordStart { lsn: first, offset: start } = *self.starts.get(i)?;
         if first > upto {
             return None;
         }
         let start = start as usize;
-        let end_of = |j: usize| self.starts.get(j + 1).map_or(self.bytes.len(), |(_, s)| *s as usize);
-        let within = self.starts.partition_point(|(l, _)| *l <= upto);
+        let end_of = |j: usize| self.starts.get(j + 1).map_or(self.bytes.len(), |next| next.offset as usize);
+        let within = self.starts.partition_point(|record| record.lsn <= upto);
         let fit = (i..within).take_while(|j| end_of(*j) - start <= max_bytes).count().max(1);
         let last = i + fit - 1;
-        Some((start..end_of(last), first, self.starts.get(last)?.0))
+        Some(Selection { range: start..end_of(last), first, last: self.starts.get(last)?.lsn })
     }
 }
 
@@ -134,7 +146,7 @@ impl TailCache {
             self.seal();
         }
         // A block contains at most `BLOCK_BYTES` or a single record, so the offset fits into a `u32`.
-        self.open.starts.push((lsn, self.open.bytes.len() as u32));
+        self.open.starts.push(RecordStart { lsn, offset: self.open.bytes.len() as u32 });
         self.open.bytes.extend_from_slice(record);
         self.last = lsn;
         if record.len() > LARGE_BYTES {
@@ -186,7 +198,7 @@ impl TailCache {
         let sealed = self.blocks.range(skip..).map(Some);
         for block in sealed.chain([None]) {
             let b = block.map_or(&self.open, |b| b);
-            let Some((range, first, last)) = b.select(next, upto, room) else { continue };
+            let Some(Selection { range, first, last }) = b.select(next, upto, room) else { continue };
             if out.pieces.is_empty() {
                 out.first = first;
             } else if range.len() > room {

@@ -5,13 +5,14 @@
 //! Therefore the intent is made durable first. From then on the log counts as truncated, and recovery completes the
 //! work.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::reader::FrameCursor;
+use super::reader::{FrameCursor, NextRecord};
 use super::segment::{self, FRAMES_AT, Segment};
 use super::writer::{GroupCommitGuard, LogHead, SegmentPreparation};
 use super::{SharedLog, lock};
@@ -44,9 +45,9 @@ pub struct CutTail {
 
 /// The content of the intent file. Once it is durable, recovery completes the truncation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TruncationIntent {
+pub(crate) struct TruncationIntent {
     /// The new end of the log.
-    pub(super) end: Position,
+    pub(crate) end: Position,
     /// Chain hash of the first truncated record. If the log has another record there, the truncation was completed
     /// earlier, and only the removal of the intent file was lost.
     pub(super) first_cut: Chain,
@@ -95,8 +96,9 @@ pub(super) fn finish(
     env: &Env,
     log_dir: &Path,
     later: impl DoubleEndedIterator<Item = PathBuf>,
-    (file, path): (&dyn File, &Path),
-    (from, to): (u64, u64),
+    file: &dyn File,
+    path: &Path,
+    zeros: Range<u64>,
 ) -> Result<()> {
     for p in later.rev() {
         if env.fs.exists(&p).map_err(|e| Error::io("look for", &p, e))? {
@@ -105,7 +107,7 @@ pub(super) fn finish(
     }
     env.fs.sync_dir(log_dir).map_err(|e| sync_error(log_dir, e))?;
     if !planted(Bug::SkipZeroAfterCut) {
-        segment::write_zeros(file, from, to).map_err(|e| Error::io("write", path, e))?;
+        segment::write_zeros(file, zeros.start, zeros.end).map_err(|e| Error::io("write", path, e))?;
     }
     file.sync_data().map_err(|e| sync_error(path, e))?;
     let intent = log_dir.join(INTENT);
@@ -121,6 +123,21 @@ pub(super) fn finish(
 pub(super) fn cut_tail_name(epoch: u64, from: u64, to: u64, committed: bool) -> String {
     let mark = if committed { "-committed" } else { "" };
     format!("{epoch:016x}-{from:016x}-{to:016x}{mark}.records")
+}
+
+/// Where a truncation ends the log.
+struct CutPoint {
+    /// The last record that stays.
+    end: Position,
+    /// The segment that the log continues in, and the offset of the next frame there.
+    segment: Arc<Segment>,
+    offset: u64,
+}
+
+struct SavedTail {
+    tail: CutTail,
+    /// The chain hash of the first saved record.
+    first_cut: Chain,
 }
 
 impl SharedLog {
@@ -150,7 +167,7 @@ impl SharedLog {
         self.sync_to(last.lsn, |_| ())?;
         // No truncation may use the temporary file meanwhile.
         let _leading = GroupCommitGuard::new(self, self.gate.acquire(&*self.env.clock));
-        self.save_tail(lsn, last, committed).map(|(tail, _)| Some(tail))
+        self.save_tail(lsn, last, committed).map(|saved| Some(saved.tail))
     }
 
     fn truncate_exclusively(self: &Arc<Self>, lsn: Lsn, committed: Lsn, acknowledged: bool) -> Result<Option<CutTail>> {
@@ -166,8 +183,8 @@ impl SharedLog {
         if lsn >= head.last.lsn {
             return Ok(None);
         }
-        let (end, segment, offset) = self.find_cut(lsn)?;
-        let (tail, first_cut) = self.save_tail(end.lsn, head.last, acknowledged)?;
+        let CutPoint { end, segment, offset } = self.find_cut(lsn)?;
+        let SavedTail { tail, first_cut } = self.save_tail(end.lsn, head.last, acknowledged)?;
         assert!(tail.from > committed || planted(Bug::CutBelowCommit), "committed LSN {} is truncated [I8]", tail.from);
         assert_eq!(tail.to, self.appended.get(), "records are truncated before they are saved [I8]");
         let intent = TruncationIntent { end, first_cut };
@@ -185,8 +202,8 @@ impl SharedLog {
         Ok(Some(tail))
     }
 
-    /// Finds the last record at or below `lsn`. Returns its position, its segment and the offset of the next frame.
-    fn find_cut(self: &Arc<Self>, lsn: Lsn) -> Result<(Position, Arc<Segment>, u64)> {
+    /// Finds the last record at or below `lsn`.
+    fn find_cut(self: &Arc<Self>, lsn: Lsn) -> Result<CutPoint> {
         // If `lsn` is the end of a segment, keep the next one, empty, because this one may be released.
         let segment = lock(&self.segments).iter().rev().find(|s| s.base.lsn <= lsn).cloned();
         let Some(segment) = segment else {
@@ -197,27 +214,27 @@ impl SharedLog {
         if segment.base.lsn < lsn {
             let mut frames = FrameCursor::seek(self, lsn)?;
             loop {
-                let (found, bytes) = frames.peek()?;
+                let NextRecord { lsn: found, record } = frames.peek()?;
                 if found > lsn {
                     break;
                 }
-                end = Record::decode(bytes)?.position();
+                end = Record::decode(record)?.position();
                 frames.skip();
                 offset = frames.offset();
             }
         }
-        Ok((end, segment, offset))
+        Ok(CutPoint { end, segment, offset })
     }
 
-    /// Saves the records above `end` in a synced file of their own. Also returns the chain hash of the first one.
-    fn save_tail(self: &Arc<Self>, end: Lsn, last: Position, committed: bool) -> Result<(CutTail, Chain)> {
+    /// Saves the records above `end` in a synced file of their own.
+    fn save_tail(self: &Arc<Self>, end: Lsn, last: Position, committed: bool) -> Result<SavedTail> {
         self.write_tail(end, last, committed).inspect_err(|_| {
             // A partial file is useless, and may take up the disk space that is missing.
             let _ = self.env.fs.remove_file(&self.dir.join(DIVERGED).join(TAIL_TMP));
         })
     }
 
-    fn write_tail(self: &Arc<Self>, end: Lsn, last: Position, committed: bool) -> Result<(CutTail, Chain)> {
+    fn write_tail(self: &Arc<Self>, end: Lsn, last: Position, committed: bool) -> Result<SavedTail> {
         let fs = &*self.env.fs;
         let dir = self.dir.join(DIVERGED);
         fs.create_dir_all(&dir).map_err(|e| Error::io("create", &dir, e))?;
@@ -230,7 +247,7 @@ impl SharedLog {
         let mut first: Option<Position> = None;
         let mut bytes = 0;
         loop {
-            let (lsn, record) = frames.peek()?;
+            let NextRecord { lsn, record } = frames.peek()?;
             if lsn > end {
                 if first.is_none() {
                     first = Some(Record::decode(record)?.position());
@@ -253,7 +270,7 @@ impl SharedLog {
         for d in [&dir, &self.dir] {
             fs.sync_dir(d).map_err(|e| self.save_failed("sync", d, e))?;
         }
-        Ok((CutTail { from, to, bytes, path }, first.chain))
+        Ok(SavedTail { tail: CutTail { from, to, bytes, path }, first_cut: first.chain })
     }
 
     fn save_failed(&self, action: &'static str, path: &Path, e: std::io::Error) -> Error {
@@ -287,8 +304,8 @@ impl SharedLog {
         *preparation =
             SegmentPreparation::new(segment.seq + 1, std::mem::take(&mut preparation.spares), preparation.sizer);
         *head = LogHead::new(end, Lsn::ZERO, Arc::clone(segment), offset);
-        let place = (&*segment.file, segment.path.as_path());
-        finish(&self.env, &self.log_dir, later.into_iter(), place, (offset, segment.bytes)).map_err(|e| self.fatal(&e))
+        finish(&self.env, &self.log_dir, later.into_iter(), &*segment.file, &segment.path, offset..segment.bytes)
+            .map_err(|e| self.fatal(&e))
     }
 }
 

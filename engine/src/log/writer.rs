@@ -13,7 +13,7 @@ use super::gate::{GatherPolicy, SyncPermit};
 use super::segment::{self, BlankSegment, FRAMES_AT, Segment};
 use super::sink::WriteSlice;
 use super::sizes::{self, FilledSegment, SegmentSizer};
-use super::{Progress, SharedLog, frame, lock};
+use super::{Progress, SessionWrite, SharedLog, frame, lock};
 use crate::batch::LimitError;
 use crate::codec::Malformed;
 use crate::error::{Error, Result};
@@ -163,7 +163,7 @@ impl SharedLog {
         kind: Kind,
         epoch: Epoch,
         wall: CommitTs,
-        (session, sequence): (u64, u64),
+        SessionWrite { session, sequence }: SessionWrite,
         fill_body: impl FnOnce(&mut Vec<u8>),
     ) -> Result<Position> {
         if kind == Kind::TimelineStart {
@@ -212,10 +212,12 @@ impl SharedLog {
         }
         let mut guard = lock(&self.head);
         let head = &mut *guard;
+        // The log may have stopped while this thread waited for the lock.
         self.check_stopped()?;
         let last = head.last;
         let write = head.write();
         let start = write.bytes.len();
+        // The record is encoded in place. Its frame header comes later, because it has the salt of the segment that `place` chooses.
         write.bytes.resize(start + frame::HEADER_BYTES, 0);
         let filled = fill(&mut write.bytes, &last);
         let record_len = write.bytes.len() - start - frame::HEADER_BYTES;
@@ -237,6 +239,7 @@ impl SharedLog {
         let write = head.write();
         write.last = position.lsn;
         let end = write.bytes.len() - (frame::frame_len(record_len) - frame::HEADER_BYTES - record_len);
+        // Readers get the record from memory, so replication need not wait for the write to the file.
         lock(&self.tail).push(position.lsn, &write.bytes[end - record_len..end], self.written());
         self.appended.raise_quietly(position.lsn);
         Ok(position)
@@ -277,6 +280,7 @@ impl SharedLog {
 
     /// Completes the frame at the end of the last pending write. A `record_len` of 0 makes it a mark.
     fn seal(&self, head: &mut LogHead, record_len: usize) {
+        // Each frame states what was durable before it. Recovery uses that to tell damage from a torn write [I4].
         let durable = self.durable.get();
         let salt = head.segment.salt;
         let write = head.write();
@@ -425,6 +429,7 @@ impl SharedLog {
             group.grows(write.bytes.capacity() - had);
             let segment = &write.segment;
             if write.opens {
+                // Recovery takes a header as proof that all earlier segments are durable, so the previous one is synced first.
                 if let Some(before) = sink.take_unsynced() {
                     before.file.sync_data().map_err(|e| self.fatal_io("sync", &before.path, e))?;
                 }
@@ -445,6 +450,7 @@ impl SharedLog {
                 let took = self.env.clock.monotonic().saturating_sub(start);
                 self.counters.synced(last.0.saturating_sub(self.durable.get().0), took);
             }
+            // Acknowledgements follow `durable`, so it may rise only after the write and the sync [I3].
             assert!(last <= self.written(), "LSN {last} counts as durable before it is written [I3]");
             debug_assert!((self.durable.get()..=self.appended.get()).contains(&last), "LSN {last} is out of order");
             self.durable.raise(last);

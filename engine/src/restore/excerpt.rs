@@ -22,8 +22,10 @@ pub struct Excerpt {
     prefix: Vec<u8>,
     base: Lsn,
     position: Position,
-    /// The flushed LSN at the last size check, and the size of the flushed tables when they were last rewritten.
-    shrunk: (Lsn, u64),
+    /// The flushed LSN at the last size check.
+    checked: Lsn,
+    /// The size of the flushed tables when they were last rewritten.
+    shrunk_bytes: u64,
 }
 
 impl Excerpt {
@@ -50,7 +52,14 @@ impl Excerpt {
     ) -> Result<Self> {
         let builder = Builder::begin(env, dir, options, InitialContent::Excerpt(manifest, tables))?;
         let position = builder.position();
-        Ok(Self { builder, prefix: prefix.to_vec(), base: position.lsn, position, shrunk: (position.lsn, 0) })
+        Ok(Self {
+            builder,
+            prefix: prefix.to_vec(),
+            base: position.lsn,
+            position,
+            checked: position.lsn,
+            shrunk_bytes: 0,
+        })
     }
 
     /// Verifies the blocks of a table that [`Excerpt::scan`] will read.
@@ -106,12 +115,11 @@ impl Excerpt {
     fn limit_disk(&mut self) -> Result<()> {
         let tree = &self.builder.tree;
         let flushed = tree.flushed().lsn;
-        let (seen, mut bytes) = self.shrunk;
-        if flushed > seen && tree.bytes_after(self.base) >= bytes + bytes / 2 {
+        if flushed > self.checked && tree.bytes_after(self.base) >= self.shrunk_bytes + self.shrunk_bytes / 2 {
             tree.shrink_after(self.base)?;
-            bytes = tree.bytes_after(self.base);
+            self.shrunk_bytes = tree.bytes_after(self.base);
         }
-        self.shrunk = (flushed, bytes);
+        self.checked = flushed;
         Ok(())
     }
 

@@ -53,6 +53,7 @@ impl Store {
 
     /// Adds the records up to `last` to the tree with `add`. Every record passes here, before a reader or a table can have it.
     pub(super) fn raise_applied<T>(&self, last: Lsn, add: impl FnOnce() -> Result<T>) -> Result<T> {
+        // A failover may truncate an uncommitted record, but nothing can be removed from the tree again [I2].
         let is_committed = last <= self.committed.get() || planted(Bug::VisibleAboveCommit);
         assert!(is_committed, "LSN {last} is applied before it is committed [I2]");
         debug_assert!(last > self.applied.get(), "LSN {last} is applied twice");
@@ -98,6 +99,7 @@ impl Store {
         if planted(Bug::VisibleAboveCommit) {
             return self.log.last().lsn;
         }
+        // Replicas can commit a record before it is durable here, and a table must not have what a crash removes from the log.
         self.committed.get().min(self.log.durable().get())
     }
 

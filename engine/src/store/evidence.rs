@@ -30,15 +30,15 @@ pub(crate) fn remove(env: &Env, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns the durable and the commit LSN, or `None` without a file.
+/// Returns the content of the file, or `None` without a file.
 ///
 /// # Errors
 /// `Corruption` if the file is damaged (opening a store ignores that), `Io`.
-pub(crate) fn read_evidence(files: &dyn fs::Fs, dir: &Path) -> Result<Option<(Lsn, Lsn)>> {
+pub(crate) fn read_evidence(files: &dyn fs::Fs, dir: &Path) -> Result<Option<KnownWatermarks>> {
     let path = dir.join(NAME);
     match fs::read_file(files, &path, 4096) {
         Ok(bytes) => match KnownWatermarks::decode(&bytes) {
-            Ok(e) => Ok(Some((e.durable, e.committed))),
+            Ok(known) => Ok(Some(known)),
             Err(_) => Err(Error::corruption(&path, 0, None, "the file is damaged")),
         },
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -48,9 +48,9 @@ pub(crate) fn read_evidence(files: &dyn fs::Fs, dir: &Path) -> Result<Option<(Ls
 
 /// LSNs known to be durable and committed on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct KnownWatermarks {
-    pub(super) durable: Lsn,
-    pub(super) committed: Lsn,
+pub(crate) struct KnownWatermarks {
+    pub(crate) durable: Lsn,
+    pub(crate) committed: Lsn,
 }
 
 impl KnownWatermarks {

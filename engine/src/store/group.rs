@@ -5,6 +5,7 @@ use std::borrow::Borrow;
 use super::{Store, WriteId};
 use crate::batch::Batch;
 use crate::error::Result;
+use crate::log::SessionWrite;
 use crate::lsn::{CommitTs, Epoch, Position};
 use crate::record::Kind;
 
@@ -37,7 +38,8 @@ impl WriteGroup<'_> {
         make: impl FnOnce(CommitTs) -> Result<Option<B>>,
     ) -> Result<Option<Position>> {
         let order = self.store.order_if(Some(epoch), &[])?;
-        make(order.now)?.map(|batch| self.append_next(id, &order.last, order.now, batch.borrow())).transpose()
+        let Some(batch) = make(order.now)? else { return Ok(None) };
+        self.append_next(id, &order.last, order.now, batch.borrow()).map(Some)
     }
 
     /// Appends a batch after `last`. The caller holds the `order` lock.
@@ -62,9 +64,12 @@ impl WriteGroup<'_> {
     ) -> Result<Position> {
         let store = self.store;
         store.with_space_for(batch, || store.check_room())?;
+        // The result of the session is in the same record as the write, so no crash or failover can separate them.
         let result = id.result(last.epoch, now, store.session_expiry(now))?;
         let fill = |out: &mut Vec<u8>| batch.encode_with(&result, out);
-        let append = || store.log.append_quietly(Kind::Batch, last.epoch, now, (id.session, id.sequence), fill);
+        let write = SessionWrite { session: id.session, sequence: id.sequence };
+        // Nobody is woken yet, so that one sync can cover all records of the group.
+        let append = || store.log.append_quietly(Kind::Batch, last.epoch, now, write, fill);
         let position = store.append_with_space(batch, append)?;
         self.has_records = true;
         Ok(position)

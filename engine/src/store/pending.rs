@@ -73,7 +73,7 @@ impl Store {
                     PendingTail { pending, reader, truncations }
                 }),
             };
-            match read.and_then(|tail| self.read_on(tail, wait)) {
+            match read.and_then(|mut tail| self.read_on(&mut tail, wait).map(|reached| (tail, reached))) {
                 Ok((current, reached)) => {
                     let view = (reached == StopReason::End).then(|| self.tree.view_with(Some(&current.pending), now));
                     let bytes = current.pending.bytes();
@@ -94,21 +94,21 @@ impl Store {
     }
 
     /// Reads the log as far as possible.
-    fn read_on(&self, mut to: PendingTail, wait: WaitPolicy) -> Result<(PendingTail, StopReason)> {
+    fn read_on(&self, to: &mut PendingTail, wait: WaitPolicy) -> Result<StopReason> {
         let end = self.log.last().lsn;
         while to.pending.last() < end {
             if wait == WaitPolicy::Forbidden && !to.reader.is_in_memory() {
-                return Ok((to, StopReason::Disk));
+                return Ok(StopReason::Disk);
             }
             to.pending.remove_applied(self.tree.applied().lsn);
             if to.pending.bytes() > self.pending_bytes_max {
-                return Ok((to, StopReason::Limit));
+                return Ok(StopReason::Limit);
             }
             let Some(chunk) = to.reader.next(end, Reader::CHUNK_BYTES)? else { break };
             for record in chunk.records() {
                 to.pending.add(&record?)?;
             }
         }
-        Ok((to, StopReason::End))
+        Ok(StopReason::End)
     }
 }

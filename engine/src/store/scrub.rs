@@ -123,11 +123,23 @@ impl Item {
     }
 }
 
+#[derive(Debug)]
+struct RemainingFile {
+    /// Number of failed attempts to read the file.
+    tries: u32,
+    item: Item,
+}
+
+struct WholeRead<'a> {
+    last_step: ScrubStep,
+    pass: MutexGuard<'a, Option<Pass>>,
+}
+
 /// A running pass.
 #[derive(Debug)]
 struct Pass {
-    /// The files still to be read, each with its number of failed attempts.
-    remaining: VecDeque<(u32, Item)>,
+    /// The files still to be read.
+    remaining: VecDeque<RemainingFile>,
     lsn: Lsn,
     /// Bytes read of the first file in `remaining`.
     read: u64,
@@ -225,13 +237,14 @@ impl Store {
     fn check_table(&self, id: u128) -> Option<bool> {
         let Some(table) = self.tree.table_to_scrub(id) else { return Some(false) };
         let mut item = Item::Table(Box::new(table));
-        match self.read_whole(&mut item) {
-            (_pass, ScrubStep::Whole(found)) => {
+        let WholeRead { last_step, pass: _pass } = self.read_whole(&mut item);
+        match last_step {
+            ScrubStep::Whole(found) => {
                 let is_damaged = !found.is_empty();
                 self.record(&item, found);
                 Some(is_damaged)
             }
-            (_, ScrubStep::Unread(_)) => None,
+            ScrubStep::Unread(_) => None,
             _ => Some(false),
         }
     }
@@ -245,25 +258,23 @@ impl Store {
             None => self.log.segment_to_scrub(&name).map(|s| Item::Segment(Box::new(s))),
         };
         let Some(mut item) = item else { return };
-        match self.read_whole(&mut item) {
-            (_pass, ScrubStep::Whole(found)) if !found.is_empty() => self.record(&item, found),
-            (_pass, ScrubStep::Unread(_)) => {
-                self.record(&item, vec![Finding { path: item.path().to_owned(), ..suspect }])
-            }
+        let WholeRead { last_step, pass: _pass } = self.read_whole(&mut item);
+        match last_step {
+            ScrubStep::Whole(found) if !found.is_empty() => self.record(&item, found),
+            ScrubStep::Unread(_) => self.record(&item, vec![Finding { path: item.path().to_owned(), ..suspect }]),
             // Nothing is forgotten here. A compaction may have failed on this table, and would fail again and again.
             _ => {}
         }
     }
 
-    /// Reads a file to its end. Returns the result of the last step. No repair can
-    /// finish while the caller holds the returned lock.
-    fn read_whole(&self, item: &mut Item) -> (MutexGuard<'_, Option<Pass>>, ScrubStep) {
+    /// Reads a file to its end. No repair can finish while the caller holds the returned lock.
+    fn read_whole(&self, item: &mut Item) -> WholeRead<'_> {
         loop {
             // Locked for one step at a time, so that passes and repairs do not wait for the whole file.
             let pass = lock(&self.scrub.pass);
             match item.step(&self.tree, STEP_BYTES) {
                 ScrubStep::Read(_) => {}
-                last => return (pass, last),
+                last_step => return WholeRead { last_step, pass },
             }
         }
     }
@@ -327,7 +338,7 @@ impl Store {
         let mut under_way = lock(&self.scrub.pass);
         let pass = under_way.get_or_insert_with(|| self.begin_pass(in_background));
         pass.in_background |= in_background;
-        let Some((tries, item)) = pass.remaining.front_mut() else {
+        let Some(RemainingFile { tries, item }) = pass.remaining.front_mut() else {
             let lsn = pass.lsn;
             *under_way = None;
             self.end_pass(lsn);
@@ -376,7 +387,7 @@ impl Store {
         drop(report);
         if pass.in_background && self.env.clock.monotonic() >= pass.save_at {
             // A file that waits for another attempt would not get it after a restart.
-            let waiting = pass.remaining.iter().filter(|(tries, _)| *tries > 0).count() as u64;
+            let waiting = pass.remaining.iter().filter(|file| file.tries > 0).count() as u64;
             let lsn = pass.lsn;
             let unread_files = unread_files + waiting;
             self.save_scrub(pass.done.map(|after| ResumePoint { after, lsn, unread_files }));
@@ -409,7 +420,8 @@ impl Store {
         let segments = segments.into_iter().map(|s| Item::Segment(Box::new(s)));
         let mut items: Vec<_> = segments.chain(tables).filter(|item| Some(item.key()) > done).collect();
         items.sort_by_key(Item::key);
-        let remaining: VecDeque<(u32, Item)> = items.into_iter().map(|item| (0, item)).collect();
+        let remaining: VecDeque<RemainingFile> =
+            items.into_iter().map(|item| RemainingFile { tries: 0, item }).collect();
         self.forget_gone_findings();
         let mut report = lock(&self.scrub.report);
         report.unread.clear();
@@ -420,7 +432,7 @@ impl Store {
         stats.unread_files = resume.map_or(0, |r| r.unread_files);
         stats.files_total = remaining.len() as u64 + stats.unread_files;
         stats.bytes_done = 0;
-        stats.bytes_total = remaining.iter().map(|(_, item)| item.bytes()).sum();
+        stats.bytes_total = remaining.iter().map(|file| file.item.bytes()).sum();
         Pass { remaining, lsn, read: 0, bytes_before: 0, in_background, done, save_at: Duration::ZERO }
     }
 

@@ -54,19 +54,26 @@ pub(super) struct StallTimer {
     stats: StallStats,
     /// The time up to which `stats` is complete, in microseconds.
     counted_us: u64,
-    /// The cause of the newest delay, and the time at which all delays end, in microseconds.
-    delayed: Option<(Cause, u64)>,
+    delayed: Option<Delays>,
     /// Number of writers that are stopped now.
     stopped: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Delays {
+    /// The cause of the newest delay.
+    cause: Cause,
+    /// The time at which all delays end, in microseconds.
+    end_us: u64,
 }
 
 impl StallTimer {
     /// Notes that a writer starts to wait for a known time.
     pub(super) fn delay(&mut self, now: Duration, cause: Cause, wait: Duration) {
         self.count_until(now);
-        let earlier_end_us = self.delayed.map_or(0, |(_, end_us)| end_us);
+        let earlier_end_us = self.delayed.map_or(0, |delays| delays.end_us);
         let end_us = micros(now).saturating_add(micros(wait));
-        self.delayed = Some((cause, end_us.max(earlier_end_us)));
+        self.delayed = Some(Delays { cause, end_us: end_us.max(earlier_end_us) });
         self.stats.of(cause).note(wait);
     }
 
@@ -93,7 +100,7 @@ impl StallTimer {
         self.counted_us = from_us.max(micros(now));
         if self.stopped > 0 {
             self.stats.stopped.total_us += self.counted_us - from_us;
-        } else if let Some((cause, end_us)) = self.delayed {
+        } else if let Some(Delays { cause, end_us }) = self.delayed {
             self.stats.of(cause).total_us += end_us.min(self.counted_us).saturating_sub(from_us);
         }
     }

@@ -93,9 +93,9 @@ impl Newest {
     /// # Errors
     /// As [`Store::get`].
     pub fn get_with<R>(&self, keyspace: Keyspace, key: &[u8], read: impl FnOnce(Lsn, &[u8]) -> R) -> Result<Option<R>> {
-        let (changed, found) = self.view.get_change(keyspace, key, read)?;
-        self.depends_on.set(self.depends_on.get().max(changed));
-        Ok(found)
+        let change = self.view.get_change(keyspace, key, read)?;
+        self.depends_on.set(self.depends_on.get().max(change.lsn));
+        Ok(change.value)
     }
 
     /// Returns true if it is certain that a key still has no value. It must have had none in a view at `lsn`. This reads no table, so
@@ -166,15 +166,20 @@ impl Store {
     ) -> Result<Transacted<T>> {
         let mut group = self.group();
         let decision = self.decide(Some(epoch), decide)?;
-        let Some(batch) = &decision.result.0 else {
-            // Reads show a value until a record after its expiry is applied. They must not contradict this result.
-            let is_ahead = decision.hidden_expiry > self.tree.applied().ts;
-            let expired = if is_ahead { decision.record_time(&mut group, decision.hidden_expiry)? } else { Lsn::ZERO };
-            let depends_on = decision.depends_on.max(expired);
-            return Ok(Transacted { position: None, result: decision.result.1, depends_on });
+        let position = match &decision.result {
+            (Some(batch), _) => Some(group.append_next(id, &decision.last, decision.now, batch.borrow())?),
+            (None, _) => None,
         };
-        let position = group.append_next(id, &decision.last, decision.now, batch.borrow())?;
-        Ok(Transacted { position: Some(position), result: decision.result.1, depends_on: position.lsn })
+        let depends_on = match position {
+            Some(position) => position.lsn,
+            // Reads show a value until a record after its expiry is applied. They must not contradict this result.
+            None if decision.hidden_expiry > self.tree.applied().ts => {
+                decision.depends_on.max(decision.record_time(&mut group, decision.hidden_expiry)?)
+            }
+            None => decision.depends_on,
+        };
+        let (_, result) = decision.result;
+        Ok(Transacted { position, result, depends_on })
     }
 
     /// Returns the LSN of a record that is not older than `time`, which must have passed. If the log has none, appends an empty one.
@@ -221,7 +226,7 @@ impl Store {
             // The caller repeats a transaction that has exceeded its budget, even if the function has ignored the error.
             budget::spend(0).map(|()| Some((result, newest)))
         };
-        let mut held = TransactionReadCache::default();
+        let mut reads = TransactionReadCache::default();
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -231,7 +236,7 @@ impl Store {
             let done = if attempts > ATTEMPTS {
                 run(now, WaitPolicy::Allowed)?
             } else {
-                held.without_disk(|| run(now, WaitPolicy::Forbidden)).transpose()?.flatten()
+                reads.without_disk(|| run(now, WaitPolicy::Forbidden)).transpose()?.flatten()
             };
             if let Some((result, newest)) = done {
                 let depends_on = newest.depends_on.get();
@@ -239,7 +244,7 @@ impl Store {
                 return Ok(OrderGuard { result, depends_on, hidden_expiry, last, now, _order: order });
             }
             drop(order);
-            if let Err(e) = held.with_disk(|| run(self.time(), WaitPolicy::Allowed)) {
+            if let Err(e) = reads.with_disk(|| run(self.time(), WaitPolicy::Allowed)) {
                 // The function may have read records of a newer primary.
                 return self.check_epoch(epoch).and(Err(e));
             }
@@ -263,9 +268,7 @@ impl Store {
         let last = self.log.last();
         match epoch {
             Some(epoch) if epoch != last.epoch || epoch.0 < self.first_open_epoch.load(Ordering::Relaxed) => {
-                let lsn = last.lsn.next();
-                let after = last.lsn;
-                Err(RecordError::Discontinuous { epoch, lsn, after }.into())
+                Err(RecordError::Discontinuous { epoch, lsn: last.lsn.next(), after: last.lsn }.into())
             }
             _ => Ok(last),
         }

@@ -41,22 +41,25 @@ pub(crate) fn populate(_: &MmapMut) -> io::Result<()> {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Futex(Mutex<u32>, Condvar);
+pub(crate) struct Futex {
+    value: Mutex<u32>,
+    changed: Condvar,
+}
 
 impl Futex {
     pub(crate) fn value(&self) -> u32 {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.value.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn wait(&self, value: u32) {
-        let now = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.1.wait_while(now, |now| *now == value).unwrap_or_else(PoisonError::into_inner));
+        let now = self.value.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(self.changed.wait_while(now, |now| *now == value).unwrap_or_else(PoisonError::into_inner));
     }
 
     pub(crate) fn wake(&self, all: bool) {
-        let mut now = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut now = self.value.lock().unwrap_or_else(PoisonError::into_inner);
         *now = now.wrapping_add(1);
         drop(now);
-        if all { self.1.notify_all() } else { self.1.notify_one() }
+        if all { self.changed.notify_all() } else { self.changed.notify_one() }
     }
 }

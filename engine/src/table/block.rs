@@ -98,6 +98,15 @@ impl Drop for Block {
     }
 }
 
+/// The result of [`Block::search`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Searched {
+    /// The index of the entry, or the number of entries if there is none.
+    pub(super) slot: usize,
+    /// Whether the entry has the key. It is then the newest version at or below the LSN.
+    pub(super) found: bool,
+}
+
 impl Block {
     pub(super) fn decode(raw: Vec<u8>) -> Result<Self, Malformed> {
         let mut c = Cursor::new(&raw);
@@ -189,18 +198,17 @@ impl Block {
 
     /// Returns the index of the first entry whose key is not below `key`.
     pub(super) fn lower_bound(&self, key: &[u8]) -> Result<usize, Malformed> {
-        self.search(key, Lsn::MAX).map(|(at, _)| at)
+        self.search(key, Lsn::MAX).map(|searched| searched.slot)
     }
 
-    /// Returns the index of the first entry at or after `(key, lsn)`, in the order of the block, and whether it has
-    /// this key. If it does, it is the newest version of `key` at or below `lsn`.
-    pub(super) fn search(&self, key: &[u8], lsn: Lsn) -> Result<(usize, bool), Malformed> {
+    /// Finds the first entry at or after `(key, lsn)`, in the order of the block.
+    pub(super) fn search(&self, key: &[u8], lsn: Lsn) -> Result<Searched, Malformed> {
         self.prefetch_arrays();
         let prefix = self.prefix();
         let (start, tail) = key.split_at_checked(prefix.len()).unwrap_or((key, &[]));
         match start.cmp(prefix) {
-            Ordering::Less => return Ok((0, false)),
-            Ordering::Greater => return Ok((self.count, false)),
+            Ordering::Less => return Ok(Searched { slot: 0, found: false }),
+            Ordering::Greater => return Ok(Searched { slot: self.count, found: false }),
             Ordering::Equal => {}
         }
         let head = head_of(tail);
@@ -223,7 +231,7 @@ impl Block {
             }
         }
         // `found` belongs to the entry at `from`, because that is the last entry that `to` was set to.
-        Ok((from, found))
+        Ok(Searched { slot: from, found })
     }
 }
 

@@ -168,7 +168,7 @@ mod tests {
             for (key, lsn, _) in entries.iter().chain(&probes) {
                 let want = entries.partition_point(|(k, l, _)| (k, std::cmp::Reverse(l)) < (key, std::cmp::Reverse(lsn)));
                 let found = entries.get(want).is_some_and(|(k, _, _)| k == key);
-                prop_assert_eq!(block.search(key, Lsn(*lsn)), Ok((want, found)), "{:?} at {}", key, lsn);
+                prop_assert_eq!(block.search(key, Lsn(*lsn)), Ok(crate::table::block::Searched { slot: want, found }), "{:?} at {}", key, lsn);
                 let lower = entries.partition_point(|(k, _, _)| k < key);
                 prop_assert_eq!(block.lower_bound(key), Ok(lower));
             }

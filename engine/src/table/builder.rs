@@ -17,7 +17,8 @@ use super::block_builder::{BlockBuilder, KEPT_BYTES_MAX};
 use super::compressor::Compressor;
 use super::filter::{Filter, key_hash};
 use super::format::{
-    BlockHandle, BlockKind, Footer, Origin, Properties, encode_ranges, put_block, put_block_with, section_parts,
+    BlockHandle, BlockIdentity, BlockKind, Footer, Origin, Properties, encode_ranges, put_block, put_block_with,
+    section_parts,
 };
 use super::index::IndexBuilder;
 use super::superseded::SupersededVersion;
@@ -171,7 +172,7 @@ impl TableBuilder {
             return Ok(());
         }
         let before = self.buffer.len();
-        let identity = (self.id, self.written + before as u64, BlockKind::Data);
+        let identity = BlockIdentity { id: self.id, offset: self.written + before as u64, kind: BlockKind::Data };
         let raw_len = put_block_with(&mut self.buffer, identity, &mut self.compressor, |out| {
             self.block.write(out);
             self.block.clear();
@@ -185,7 +186,7 @@ impl TableBuilder {
     fn put(&mut self, kind: BlockKind, raw: &[u8]) -> Result<BlockHandle> {
         let offset = self.written + self.buffer.len() as u64;
         let before = self.buffer.len();
-        put_block(&mut self.buffer, (self.id, offset, kind), raw);
+        put_block(&mut self.buffer, BlockIdentity { id: self.id, offset, kind }, raw);
         let len = (self.buffer.len() - before) as u64;
         self.write_full_pieces()?;
         Ok(BlockHandle { offset, len })

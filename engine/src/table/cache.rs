@@ -198,17 +198,17 @@ impl BlockCache {
     }
 
     pub(super) fn forget(&self, table: u64, offset: u64) {
-        self.blocks.remove(&(table, offset));
+        self.blocks.remove(&CacheKey { table, block: offset });
     }
 
     /// As [`BlockCache::get`], for a point read, which updates all counters at its end.
     pub(super) fn get_uncounted(&self, table: u64, offset: u64) -> Option<Arc<Block>> {
-        self.blocks.get(&(table, offset))
+        self.blocks.get(&CacheKey { table, block: offset })
     }
 
     /// Adds a block that was read from a file, if there is room or if it was missed before.
     pub(super) fn offer(&self, table: u64, offset: u64, block: &Arc<Block>) {
-        let key = (table, offset);
+        let key = CacheKey { table, block: offset };
         if self.admission.admits(Self::hash_of(&key), || self.is_full()) {
             self.blocks.insert(key, Arc::clone(block));
         }

@@ -2,8 +2,13 @@
 
 use std::hash::Hasher;
 
-/// The table's number, which is unique in this process, and the offset of the block or the kind of meta block.
-pub(super) type CacheKey = (u64, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct CacheKey {
+    /// The table's number, which is unique in this process.
+    pub(super) table: u64,
+    /// The offset of a data block, or the kind of a meta block.
+    pub(super) block: u64,
+}
 
 /// Hashes cache keys. They are small internal numbers, so no random seed is needed, and simulations stay deterministic.
 #[derive(Clone, Copy, Debug, Default)]

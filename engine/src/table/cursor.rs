@@ -304,8 +304,8 @@ impl TableCursor {
     /// Returns the file offset up to which the cursor has read ahead.
     #[cfg(all(test, feature = "sim"))]
     pub(super) fn read_to(&self) -> u64 {
-        let (bytes, at) = self.read_ahead.bytes();
-        at + bytes.len() as u64
+        let read = self.read_ahead.bytes();
+        read.offset + read.bytes.len() as u64
     }
 
     fn fetch(&mut self, step: BlockStep) -> Result<Arc<Block>> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::block::Block;
+use super::block::{Block, Searched};
 use super::block_builder::BlockBuilder;
 use super::builder::TableBuilder;
 use super::cache::BlockCache;
@@ -13,8 +13,8 @@ use super::cache::CachePolicy;
 use super::cursor::TableCursor;
 use super::filter::{Filter, key_hash};
 use super::format::{
-    BlockHandle, BlockKind, FOOTER_BYTES, Footer, Origin, Properties, decode_ranges, encode_ranges, put_block,
-    take_block, take_section,
+    BlockHandle, BlockIdentity, BlockKind, FOOTER_BYTES, Footer, Origin, Properties, decode_ranges, encode_ranges,
+    put_block, take_block, take_section,
 };
 use super::index::{Index, IndexBuilder};
 use super::reader::Table;
@@ -136,7 +136,7 @@ fn block_frame_seeds() -> Vec<Vec<u8>> {
     raws.into_iter()
         .map(|(kind, raw)| {
             let mut out = Vec::new();
-            put_block(&mut out, (ID, 40, kind), raw);
+            put_block(&mut out, BlockIdentity { id: ID, offset: 40, kind }, raw);
             out
         })
         .collect()
@@ -155,7 +155,7 @@ fn data_block(bytes: &[u8]) -> bool {
         key.extend_from_slice(block.prefix());
         entry.put_tail(&mut key);
         let _ = entry.value.map(|at| block.value(&at).len());
-        if let Ok((at, _)) = block.search(&key, entry.lsn) {
+        if let Ok(Searched { slot: at, .. }) = block.search(&key, entry.lsn) {
             assert!(at <= block.len());
         }
     }

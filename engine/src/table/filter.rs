@@ -26,7 +26,7 @@ impl FilterProbe {
     /// Creates the probe of a key with this [`key_hash`].
     pub(crate) fn of(hash: u64) -> Self {
         let mut masks = [0; WORDS];
-        probes(hash).for_each(|(word, bit)| masks[word] |= bit);
+        probes(hash).for_each(|FilterBit { word, mask }| masks[word] |= mask);
         Self { hash, masks }
     }
 }
@@ -41,14 +41,20 @@ pub(crate) struct Filter {
     blocks: Vec<Line>,
 }
 
-/// Returns the bits that a hash sets in its block, each as an index and a mask.
+/// One bit of a filter's block.
+pub(crate) struct FilterBit {
+    pub(crate) word: usize,
+    pub(crate) mask: u64,
+}
+
+/// Returns the bits that a hash sets in its block.
 #[inline]
-pub(crate) fn probes(hash: u64) -> impl Iterator<Item = (usize, u64)> {
+pub(crate) fn probes(hash: u64) -> impl Iterator<Item = FilterBit> {
     let mut h = hash as u32;
     (0..PROBES).map(move |_| {
         let bit = h >> 23;
         h = h.wrapping_mul(0x9e37_79b9);
-        ((bit / 64) as usize, 1 << (bit % 64))
+        FilterBit { word: (bit / 64) as usize, mask: 1 << (bit % 64) }
     })
 }
 
@@ -59,7 +65,7 @@ impl Filter {
         for h in hashes {
             let at = out.slot(*h);
             if let Some(block) = out.blocks.get_mut(at) {
-                probes(*h).for_each(|(word, bit)| block.0[word] |= bit);
+                probes(*h).for_each(|FilterBit { word, mask }| block.0[word] |= mask);
             }
         }
         out
@@ -72,9 +78,9 @@ impl Filter {
 
     /// Returns false if no key with this hash was added. May return true for other keys.
     pub(crate) fn may_contain(&self, hash: u64) -> bool {
-        self.blocks
-            .get(self.slot(hash))
-            .is_some_and(|block| probes(hash).fold(0, |missing, (word, bit)| missing | (bit & !block.0[word])) == 0)
+        self.blocks.get(self.slot(hash)).is_some_and(|block| {
+            probes(hash).fold(0, |missing, FilterBit { word, mask }| missing | (mask & !block.0[word])) == 0
+        })
     }
 
     /// As [`Filter::may_contain`], for a key that is looked up in several filters.

@@ -53,15 +53,25 @@ fn seed(id: u128, offset: u64, frame: &[u8; 12]) -> u64 {
     xxh3_64(&input)
 }
 
-/// Appends `raw` as a block of table `id` at file offset `offset`.
-pub(super) fn put_block(out: &mut Vec<u8>, identity: (u128, u64, BlockKind), raw: &[u8]) {
+/// What a block is, and where it belongs. Its checksum depends on all of this.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct BlockIdentity {
+    /// The ID of the table.
+    pub(super) id: u128,
+    /// The offset in the file.
+    pub(super) offset: u64,
+    pub(super) kind: BlockKind,
+}
+
+/// Appends `raw` as a block.
+pub(super) fn put_block(out: &mut Vec<u8>, identity: BlockIdentity, raw: &[u8]) {
     put_block_with(out, identity, &mut Compressor::default(), |out| out.extend_from_slice(raw));
 }
 
 /// As [`put_block`], for the bytes that `fill` appends. Returns their number.
 pub(super) fn put_block_with(
     out: &mut Vec<u8>,
-    (id, offset, kind): (u128, u64, BlockKind),
+    BlockIdentity { id, offset, kind }: BlockIdentity,
     compressor: &mut Compressor,
     fill: impl FnOnce(&mut Vec<u8>),
 ) -> usize {
@@ -357,7 +367,7 @@ mod tests {
     fn a_block_is_bound_to_its_table_and_offset() {
         let raw = b"payload payload payload payload".repeat(10);
         let mut out = Vec::new();
-        put_block(&mut out, (7, 40, BlockKind::Data), &raw);
+        put_block(&mut out, BlockIdentity { id: 7, offset: 40, kind: BlockKind::Data }, &raw);
         assert!(out.len() < raw.len());
         assert_eq!(take_block(&mut Cursor::new(&out), 7, 40, BlockKind::Data).as_deref(), Ok(&raw[..]));
         assert!(take_block(&mut Cursor::new(&out), 8, 40, BlockKind::Data).is_err());

@@ -14,6 +14,7 @@ use std::cmp::Ordering;
 use crate::KeyBound;
 use crate::codec::{Cursor, Malformed, put_slice, put_varint};
 
+use super::Span;
 use super::block::{HEAD, INTERNAL_KEY_MAX, head_of};
 use super::format::{BlockHandle, FRAME_BYTES, RAW_BYTES_MAX};
 
@@ -24,25 +25,31 @@ const GROUP: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct IndexBuilder {
     bytes: Vec<u8>,
-    /// Last key and length of the last finished block. Its separator depends on the first key of the next block.
-    open: Option<(Vec<u8>, u64)>,
+    /// The last finished block. Its separator depends on the first key of the next block.
+    open: Option<FinishedBlock>,
+}
+
+#[derive(Debug)]
+struct FinishedBlock {
+    last_key: Vec<u8>,
+    len: u64,
 }
 
 impl IndexBuilder {
     /// Sets the first key of the next block.
     pub(super) fn next_starts(&mut self, first: &[u8]) {
-        if let Some((last, len)) = self.open.take() {
-            self.put(separator(&last, first), len);
+        if let Some(FinishedBlock { last_key, len }) = self.open.take() {
+            self.put(separator(&last_key, first), len);
         }
     }
 
     pub(super) fn finished(&mut self, last: &[u8], len: u64) {
-        self.open = Some((last.to_vec(), len));
+        self.open = Some(FinishedBlock { last_key: last.to_vec(), len });
     }
 
     pub(super) fn finish(&mut self) -> Vec<u8> {
-        if let Some((last, len)) = self.open.take() {
-            self.put(&last, len);
+        if let Some(FinishedBlock { last_key, len }) = self.open.take() {
+            self.put(&last_key, len);
         }
         std::mem::take(&mut self.bytes)
     }
@@ -105,7 +112,7 @@ impl Index {
     pub(super) const BYTES_PER_BLOCK: u64 = 13;
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let (first, last) = ends_of(bytes)?;
+        let Span { first, last } = ends_of(bytes)?;
         let shared = first.iter().zip(last).take_while(|(a, b)| a == b).count();
         let mut c = Cursor::new(bytes);
         let mut offset = 0u64;
@@ -265,7 +272,7 @@ impl<'a> Tail<'a> {
 }
 
 /// Returns the first and the last separator.
-fn ends_of(bytes: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
+fn ends_of(bytes: &[u8]) -> Result<Span<&[u8]>, Malformed> {
     let mut c = Cursor::new(bytes);
     let mut first = None;
     let mut last = &[][..];
@@ -274,7 +281,7 @@ fn ends_of(bytes: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
         first.get_or_insert(last);
         c.varint()?;
     }
-    Ok((first.unwrap_or_default(), last))
+    Ok(Span { first: first.unwrap_or_default(), last })
 }
 
 #[cfg(test)]

@@ -14,7 +14,13 @@ pub(crate) const LARGE_BYTES: usize = 256 << 10;
 
 /// Permits for reading values of more than 256 KiB. Threads get them in the order in which they ask. Clones share them.
 #[derive(Clone, Debug)]
-pub struct LargeReads(Arc<(Mutex<Tickets>, Condvar)>);
+pub struct LargeReads(Arc<PermitPool>);
+
+#[derive(Debug)]
+struct PermitPool {
+    tickets: Mutex<Tickets>,
+    returned: Condvar,
+}
 
 #[derive(Debug)]
 struct Tickets {
@@ -26,9 +32,15 @@ struct Tickets {
 #[derive(Debug)]
 struct Permit(LargeReads);
 
+/// The permits that a thread shares with others, and its own if it has one.
+struct ThreadPermit {
+    all: LargeReads,
+    permit: Option<Permit>,
+}
+
 thread_local! {
-    /// The permit pool and this thread's permit, if it has one. Set while the thread is in [`LargeReads::run`].
-    static CURRENT: RefCell<Option<(LargeReads, Option<Permit>)>> = const { RefCell::new(None) };
+    /// Set while the thread is in [`LargeReads::run`].
+    static CURRENT: RefCell<Option<ThreadPermit>> = const { RefCell::new(None) };
 }
 
 /// Releases the permit of this thread when dropped, even after a panic.
@@ -44,7 +56,10 @@ impl LargeReads {
     /// Creates this many permits, but at least one.
     #[must_use]
     pub fn new(permits: u64) -> Self {
-        Self(Arc::new((Mutex::new(Tickets { next: 0, served: permits.max(1) }), Condvar::new())))
+        Self(Arc::new(PermitPool {
+            tickets: Mutex::new(Tickets { next: 0, served: permits.max(1) }),
+            returned: Condvar::new(),
+        }))
     }
 
     /// Runs a function that reads. It blocks before it loads a large value until it has a permit. Others wait for that permit, so
@@ -52,14 +67,14 @@ impl LargeReads {
     pub fn run<T>(&self, read: impl FnOnce() -> T) -> T {
         let is_outermost = CURRENT.with_borrow(Option::is_none);
         let _scope = is_outermost.then(|| {
-            CURRENT.set(Some((self.clone(), None)));
+            CURRENT.set(Some(ThreadPermit { all: self.clone(), permit: None }));
             PermitScope
         });
         read()
     }
 
     fn acquire(&self) -> Permit {
-        let (tickets, returned) = &*self.0;
+        let PermitPool { tickets, returned } = &*self.0;
         let mut tickets = tickets.lock().unwrap_or_else(PoisonError::into_inner);
         let own = tickets.next;
         tickets.next += 1;
@@ -70,7 +85,7 @@ impl LargeReads {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        let (tickets, returned) = &*self.0.0;
+        let PermitPool { tickets, returned } = &*self.0.0;
         let mut tickets = tickets.lock().unwrap_or_else(PoisonError::into_inner);
         tickets.served = tickets.served.saturating_add(1);
         returned.notify_all();
@@ -84,7 +99,7 @@ pub(crate) fn reserve(bytes: usize) -> Result<()> {
     if bytes > LARGE_BYTES {
         spend((bytes / BYTES_PER_STEP) as u64)?;
         CURRENT.with_borrow_mut(|current| {
-            if let Some((all, permit @ None)) = current {
+            if let Some(ThreadPermit { all, permit: permit @ None }) = current {
                 *permit = Some(all.acquire());
             }
         });
@@ -94,7 +109,7 @@ pub(crate) fn reserve(bytes: usize) -> Result<()> {
 
 /// Releases the permit once this thread holds no large value, so that others need not wait for the end of a long read.
 pub(crate) fn release() {
-    CURRENT.with_borrow_mut(|current| current.iter_mut().for_each(|(_, permit)| *permit = None));
+    CURRENT.with_borrow_mut(|current| current.iter_mut().for_each(|thread| thread.permit = None));
 }
 
 #[cfg(test)]
@@ -112,7 +127,7 @@ mod tests {
             reads.run(|| {
                 (0..2).for_each(|_| reserve(LARGE_BYTES + 1).unwrap());
                 let large = s.spawn(|| read(LARGE_BYTES + 1));
-                while reads.0.0.lock().unwrap().next < 2 {
+                while reads.0.tickets.lock().unwrap().next < 2 {
                     std::thread::yield_now();
                 }
                 assert!(!s.spawn(|| read(LARGE_BYTES)).join().unwrap());

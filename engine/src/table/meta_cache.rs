@@ -170,18 +170,18 @@ impl MetaCache {
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
         }
-        P::from_any(self.cache.get(&(table, P::KIND))?)
+        P::from_any(self.cache.get(&CacheKey { table, block: P::KIND })?)
     }
 
     pub(super) fn insert<P: MetaBlock>(&self, table: u64, block: &Arc<P>) {
-        self.cache.insert((table, P::KIND), P::into_any(Arc::clone(block)));
+        self.cache.insert(CacheKey { table, block: P::KIND }, P::into_any(Arc::clone(block)));
     }
 
     /// Removes the meta blocks of a closed table from the cache.
     pub(super) fn forget(&self, table: u64) {
-        self.cache.remove(&(table, Index::KIND));
-        self.cache.remove(&(table, Filter::KIND));
-        self.cache.remove(&(table, CommitTimestamps::KIND));
+        self.cache.remove(&CacheKey { table, block: Index::KIND });
+        self.cache.remove(&CacheKey { table, block: Filter::KIND });
+        self.cache.remove(&CacheKey { table, block: CommitTimestamps::KIND });
     }
 
     /// Counts this many bytes as pinned, if the limit allows it. `needed` is false for history tables, which reads of

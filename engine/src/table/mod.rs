@@ -102,6 +102,13 @@ pub(crate) struct EntryRef<'a> {
     pub(crate) value: Option<&'a [u8]>,
 }
 
+/// The place of an entry in the order of a table or a memtable.
+#[derive(Debug, Default)]
+pub(crate) struct KeyVersion {
+    pub(crate) key: Vec<u8>,
+    pub(crate) lsn: Lsn,
+}
+
 /// The lowest and the highest of some values. Unlike a range, it includes both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Span<T> {

@@ -55,6 +55,13 @@ pub(super) struct ReadAhead {
     unreadable: Range<u64>,
 }
 
+/// Consecutive blocks as the file has them, with the offset of the first one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct FileBytes<B> {
+    pub(super) bytes: B,
+    pub(super) offset: u64,
+}
+
 impl ReadAhead {
     /// A block was in the cache, so the next ones may be there too: read less ahead.
     pub(super) fn cache_hit(&mut self) {
@@ -66,9 +73,9 @@ impl ReadAhead {
         handle.offset >= self.at && handle.end().is_some_and(|e| e <= end)
     }
 
-    /// Returns the bytes of the last read and their offset in the file.
-    pub(super) fn bytes(&self) -> (&[u8], u64) {
-        (&self.bytes, self.at)
+    /// Returns the bytes of the last read.
+    pub(super) fn bytes(&self) -> FileBytes<&[u8]> {
+        FileBytes { bytes: &self.bytes, offset: self.at }
     }
 
     /// Returns how many bytes to read at once from `place` on, or `None` to read only this block.

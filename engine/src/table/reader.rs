@@ -16,7 +16,7 @@ use crate::fs::{File, Fs, OpenMode};
 use crate::lsn::{CommitTs, Lsn, TimedLsn};
 use crate::suspects::SuspectFiles;
 
-use super::block::Block;
+use super::block::{Block, Searched};
 use super::cache::{BlockCache, CachePolicy};
 use super::filter::{Filter, FilterProbe, key_hash};
 use super::format::{
@@ -25,7 +25,7 @@ use super::format::{
 };
 use super::index::Index;
 use super::meta_cache::{MetaBlock, MetaBlockRef};
-use super::read_ahead::ReadAhead;
+use super::read_ahead::{FileBytes, ReadAhead};
 use super::tally::{GetCounts, ReadEvent};
 use super::times::CommitTimestamps;
 use super::{FoundVersion, RangeDelete, budget, large_reads, successor, transaction_reads};
@@ -468,10 +468,15 @@ impl Table {
         while let Some(handle) = index.place(at) {
             let block = self.block_for_get(handle, counts)?;
             let damaged = |m| self.damaged(handle.offset, m);
-            let (slot, found) = block.search(key, lsn).map_err(damaged)?;
+            let Searched { slot, found } = block.search(key, lsn).map_err(damaged)?;
             let to = if slot < block.len() {
-                let entry = found.then(|| block.entry(slot)).transpose().map_err(damaged)?.map(|e| (e.lsn, e.value));
-                hit = entry.map(|(lsn, value)| FoundVersion::in_block(lsn, block, value));
+                hit = None;
+                if found {
+                    let entry = block.entry(slot).map_err(damaged)?;
+                    let lsn = entry.lsn;
+                    let value = entry.value;
+                    hit = Some(FoundVersion::in_block(lsn, block, value));
+                }
                 at
             } else {
                 from = at + 1;
@@ -502,14 +507,14 @@ impl Table {
         hit.not_superseded(lsn).map_err(|m| self.damaged(0, m))
     }
 
-    /// Reads whole blocks, starting with block `at`, of up to `buffer_max` bytes in total. Returns the bytes and their
-    /// offset, or `None` after the last block.
-    pub(super) fn read_run(&self, at: usize, buffer_max: u64) -> Result<Option<(Vec<u8>, u64)>> {
+    /// Reads whole blocks, starting with block `at`, of up to `buffer_max` bytes in total. Returns `None`
+    /// after the last block.
+    pub(super) fn read_run(&self, at: usize, buffer_max: u64) -> Result<Option<FileBytes<Vec<u8>>>> {
         let index = self.index()?;
         let Some(first) = index.place(at) else { return Ok(None) };
         let next = (at + 1..index.len()).filter_map(|n| index.place(n));
         let bytes = self.raw().read(run_of(first, next, buffer_max))?;
-        Ok(Some((bytes, first.offset)))
+        Ok(Some(FileBytes { bytes, offset: first.offset }))
     }
 
     /// Reads the block `first` and those of `next` that follow it directly, up to `bytes` in total.
@@ -532,11 +537,11 @@ impl Table {
     }
 
     /// Decodes a data block from bytes that [`Table::read_run`] returned.
-    pub(super) fn block_in(&self, handle: BlockHandle, (run, run_at): (&[u8], u64)) -> Result<Block> {
+    pub(super) fn block_in(&self, handle: BlockHandle, run: FileBytes<&[u8]>) -> Result<Block> {
         let damaged = |m: Malformed| self.damaged(handle.offset, m);
         let early = || damaged(Malformed("the file is too short"));
-        let from = usize::try_from(handle.offset.saturating_sub(run_at)).unwrap_or(usize::MAX);
-        let bytes = run.get(from..).and_then(|b| b.get(..usize::try_from(handle.len).unwrap_or(usize::MAX)));
+        let from = usize::try_from(handle.offset.saturating_sub(run.offset)).unwrap_or(usize::MAX);
+        let bytes = run.bytes.get(from..).and_then(|b| b.get(..usize::try_from(handle.len).unwrap_or(usize::MAX)));
         let bytes = bytes.ok_or_else(early)?;
         large_reads::reserve(claimed_raw_len(bytes))?;
         let mut c = Cursor::new(bytes);

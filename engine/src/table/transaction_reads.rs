@@ -41,9 +41,9 @@ impl Prefetch {
     /// Runs a function that gets keys, and keeps up to `bytes_max` of what it reads from files.
     #[must_use]
     pub fn record(bytes_max: usize, read: impl FnOnce()) -> Self {
-        let mut held = TransactionReadCache { bytes_max: Some(bytes_max), ..TransactionReadCache::default() };
-        held.with_disk(read);
-        held.kept
+        let mut reads = TransactionReadCache { bytes_max: Some(bytes_max), ..TransactionReadCache::default() };
+        reads.with_disk(read);
+        reads.kept
     }
 
     /// Returns the number of bytes that were kept.
@@ -142,13 +142,13 @@ pub(super) fn read(
 ) -> io::Result<()> {
     let is_served = SERVED.with_borrow(|served| served.as_ref().is_some_and(|served| served.fill(path, out, offset)));
     let find = |current: &mut Option<TransactionReadCache>| {
-        current.as_mut().map_or(Ok(false), |held| held.find(path, out, offset))
+        current.as_mut().map_or(Ok(false), |reads| reads.find(path, out, offset))
     };
     if is_served || CURRENT.with_borrow_mut(find)? {
         return Ok(());
     }
     from_file(out)?;
-    CURRENT.with_borrow_mut(|current| current.iter_mut().for_each(|held| held.keep(path, out, offset)));
+    CURRENT.with_borrow_mut(|current| current.iter_mut().for_each(|reads| reads.keep(path, out, offset)));
     Ok(())
 }
 
@@ -167,20 +167,20 @@ mod tests {
 
     #[test]
     fn a_transaction_gets_the_same_bytes_without_the_file() {
-        let mut held = TransactionReadCache::default();
-        assert_eq!(held.without_disk(|| read_byte(1, Some(7))), None, "it read the file");
-        assert_eq!(held.with_disk(|| read_byte(1, Some(7))), Some(7));
-        assert_eq!(held.without_disk(|| read_byte(1, None)), Some(Some(7)));
-        assert_eq!(held.without_disk(|| read_byte(2, Some(8))), None);
-        assert_eq!(held.without_disk(|| read_byte(1, None)), Some(Some(7)), "an earlier miss does not count");
+        let mut reads = TransactionReadCache::default();
+        assert_eq!(reads.without_disk(|| read_byte(1, Some(7))), None, "it read the file");
+        assert_eq!(reads.with_disk(|| read_byte(1, Some(7))), Some(7));
+        assert_eq!(reads.without_disk(|| read_byte(1, None)), Some(Some(7)));
+        assert_eq!(reads.without_disk(|| read_byte(2, Some(8))), None);
+        assert_eq!(reads.without_disk(|| read_byte(1, None)), Some(Some(7)), "an earlier miss does not count");
         assert!(!is_active() && read_byte(2, Some(8)) == Some(8));
     }
 
     #[test]
     fn after_a_panic_the_thread_reads_files_again() {
-        let mut held = TransactionReadCache::default();
+        let mut reads = TransactionReadCache::default();
         let panicked =
-            std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| held.without_disk(|| panic!("expected"))));
+            std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| reads.without_disk(|| panic!("expected"))));
         assert!(panicked.is_err() && !is_active());
     }
 }

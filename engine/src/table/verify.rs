@@ -13,9 +13,10 @@ use super::block::Block;
 use super::cache::BlockCache;
 use super::filter::{Filter, key_hash};
 use super::format::{BlockHandle, FOOTER_BYTES, Origin, Properties};
+use super::read_ahead::FileBytes;
 use super::reader::Table;
 use super::superseded::SupersededVersion;
-use super::{TableFile, parse_table_name};
+use super::{KeyVersion, TableFile, parse_table_name};
 
 /// Size of reads in bytes if nothing else waits for the disk.
 const READ_BYTES: u64 = 1 << 20;
@@ -194,15 +195,16 @@ impl TableCheck {
                 return 0;
             }
         };
-        self.hasher.update(&run.0);
-        self.hashed += run.0.len() as u64;
-        let end = run.1 + run.0.len() as u64;
+        self.hasher.update(&run.bytes);
+        self.hashed += run.bytes.len() as u64;
+        let end = run.offset + run.bytes.len() as u64;
         let mut next = number;
         while let Some(handle) = self.place(next).filter(|p| p.end().is_some_and(|e| e <= end)) {
-            let checked = self.table.block_in(handle, (&run.0, run.1)).and_then(|block| {
-                let fail = |what: &'static str| Error::corruption(self.table.path(), handle.offset, None, what);
-                self.walk.block(&self.table, next, &block).map_err(fail)
-            });
+            let checked =
+                self.table.block_in(handle, FileBytes { bytes: &run.bytes, offset: run.offset }).and_then(|block| {
+                    let fail = |what: &'static str| Error::corruption(self.table.path(), handle.offset, None, what);
+                    self.walk.block(&self.table, next, &block).map_err(fail)
+                });
             if let Err(e) = checked {
                 self.walk.skipped = true;
                 self.note(e);
@@ -210,7 +212,7 @@ impl TableCheck {
             next += 1;
         }
         self.stage = Stage::Blocks(next);
-        run.0.len() as u64
+        run.bytes.len() as u64
     }
 
     fn place(&self, number: usize) -> Option<BlockHandle> {
@@ -239,7 +241,7 @@ impl TableCheck {
         }
         let found = (walk.entries, walk.deletes, walk.expiring, walk.superseded);
         let said = (p.entries, p.deletes, p.expiring, p.superseded);
-        let last = walk.last.as_ref().map_or(&[][..], |(key, _)| key);
+        let last = walk.last.as_ref().map_or(&[][..], |last| &last.key);
         let ends = walk.first.as_deref().unwrap_or_default() == p.min_key && last == p.max_key;
         if found != said || !ends || p.range_deletes != self.table.ranges().len() as u64 {
             let what = format!("found {} entries instead of {}, or other properties differ", walk.entries, p.entries);
@@ -294,7 +296,7 @@ struct Walk {
     expiring: u64,
     superseded: Lsn,
     first: Option<Vec<u8>>,
-    last: Option<(Vec<u8>, Lsn)>,
+    last: Option<KeyVersion>,
     key: Vec<u8>,
     /// Whether a block could not be read. Then counts and keys are incomplete.
     skipped: bool,
@@ -337,11 +339,11 @@ impl Walk {
             return Err("an entry has an LSN outside of the table's range");
         }
         let place = (&self.key, std::cmp::Reverse(entry.lsn));
-        if self.last.as_ref().is_some_and(|(k, l)| (k, std::cmp::Reverse(*l)) >= place) {
+        if self.last.as_ref().is_some_and(|last| (&last.key, std::cmp::Reverse(last.lsn)) >= place) {
             return Err("the entries are not sorted");
         }
         self.first.get_or_insert_with(|| self.key.clone());
-        let (key, lsn) = self.last.get_or_insert_default();
+        let KeyVersion { key, lsn } = self.last.get_or_insert_default();
         key.clone_from(&self.key);
         *lsn = entry.lsn;
         self.entries += 1;

@@ -13,7 +13,7 @@ use crate::lsn::Position;
 use crate::table::{TableFile, table_name};
 
 use super::manifest::{ManifestState, whole_state};
-use super::manifest_file::{Manifest, state_bytes};
+use super::manifest_file::{Manifest, encode_state};
 use super::stop::StopState;
 use super::version::TreeVersion;
 use super::{Tree, lock, manifest_dir, tables_dir};
@@ -47,6 +47,12 @@ impl std::fmt::Debug for PinnedTables {
     }
 }
 
+/// The state in the manifest, and a version with the same tables, which keeps their files.
+struct FlushedState {
+    state: ManifestState,
+    pin: Arc<TreeVersion>,
+}
+
 impl Tree {
     /// Flushes all records that were added before the call.
     ///
@@ -65,16 +71,15 @@ impl Tree {
     /// Returns the current tables and keeps their files. Does not flush.
     #[must_use]
     pub fn pinned_tables(&self) -> PinnedTables {
-        let (state, pin) = self.flushed_state();
-        let (manifest, _) = state_bytes(&state);
+        let FlushedState { state, pin } = self.flushed_state();
+        let manifest = encode_state(&state).bytes;
         let tables = state.tables.iter().map(|t| t.file).collect();
         PinnedTables { position: state.flushed, tables, manifest, _pin: pin }
     }
 
-    /// Returns the state in the manifest, and a version with the same tables.
-    fn flushed_state(&self) -> (ManifestState, Arc<TreeVersion>) {
+    fn flushed_state(&self) -> FlushedState {
         let manifest = lock(&self.manifest);
-        (manifest.state().clone(), self.version())
+        FlushedState { state: manifest.state().clone(), pin: self.version() }
     }
 
     /// Flushes the tree, and creates the directory `to` with a copy of it. `to` must be on the same file system, and
@@ -92,13 +97,13 @@ impl Tree {
             return Err(Error::Directory { path: to.to_owned(), what });
         }
         self.flush_all()?;
-        let (state, _pin) = self.flushed_state();
+        let FlushedState { state, pin: _pin } = self.flushed_state();
         if let Err(e) = self.link_tables(to, &state) {
             // If this fails, `to` still contains no tree, because `CURRENT` is missing.
             let _ = fs.remove_dir_all(to);
             return Err(e);
         }
-        let (manifest, _) = state_bytes(&state);
+        let manifest = encode_state(&state).bytes;
         let tables = state.tables.iter().map(|t| t.file).collect();
         Ok(Checkpoint { position: state.flushed, tables, manifest })
     }

@@ -6,7 +6,7 @@ use super::manifest::HISTORY;
 use super::manifest::{
     Edit, EpochStart, LeveledTable, ManifestState, TimelineEvent, framed, put_header, replay, whole_state,
 };
-use super::manifest_file::{manifest_name, parse_manifest_name, state_bytes};
+use super::manifest_file::{encode_state, manifest_name, parse_manifest_name};
 use crate::codec::Cursor;
 use crate::decoder::Decoder;
 use crate::lsn::{Chain, ClusterId, CommitTs, Epoch, HistoryFloor, Lsn, Position, TimelineId};
@@ -51,7 +51,7 @@ fn edits(bytes: &[u8]) -> bool {
 fn file(bytes: &[u8]) -> bool {
     let Ok(content) = replay(Path::new("m"), bytes) else { return false };
     assert!(content.len <= bytes.len() as u64 && content.state_bytes <= content.len);
-    let (again, _) = state_bytes(&content.state);
+    let again = encode_state(&content.state).bytes;
     assert_eq!(whole_state(&again).ok(), Some(content.state));
     true
 }
@@ -94,7 +94,7 @@ fn file_seeds() -> Vec<Vec<u8>> {
     put_header(&mut file);
     edit_seeds().iter().for_each(|body| chain = framed(&mut file, chain, body));
     let torn = [&file[..], b"MSed half of an edit"].concat();
-    vec![file, torn, state_bytes(&ManifestState::default()).0]
+    vec![file, torn, encode_state(&ManifestState::default()).bytes]
 }
 
 fn file_name(bytes: &[u8]) -> bool {

@@ -72,15 +72,19 @@ impl Manifest {
         let file = fs.open(&path, OpenMode::Read).map_err(|e| Error::io("open", &path, e))?;
         let incomplete = r.len < bytes.len() as u64;
         bytes.truncate(usize::try_from(r.len).unwrap_or(usize::MAX));
-        let fs = Arc::clone(fs);
-        let dir = dir.to_owned();
-        let len = r.len;
-        let state_bytes = r.state_bytes;
-        let chain = r.chain;
-        let state = r.state;
-        let rotate_bytes = u64::MAX;
-        let unsynced = Some(bytes);
-        Ok(Self { fs, dir, number, file, len, state_bytes, chain, state, rotate_bytes, unsynced, incomplete })
+        Ok(Self {
+            fs: Arc::clone(fs),
+            dir: dir.to_owned(),
+            number,
+            file,
+            len: r.len,
+            state_bytes: r.state_bytes,
+            chain: r.chain,
+            state: r.state,
+            rotate_bytes: MANIFEST_BYTES_MAX,
+            unsynced: Some(bytes),
+            incomplete,
+        })
     }
 
     pub(crate) const fn set_rotate_bytes(&mut self, bytes: u64) {
@@ -206,17 +210,22 @@ pub(super) fn read_current(fs: &Arc<dyn Fs>, dir: &Path) -> Result<u64> {
     number.ok_or_else(|| Error::corruption(&path, 0, None, "CURRENT does not name a manifest"))
 }
 
-/// Returns the content of a new manifest file, and the chain hash at its end.
-pub(crate) fn state_bytes(state: &ManifestState) -> (Vec<u8>, Chain) {
+/// The content of a new manifest file, and the chain hash at its end.
+pub(crate) struct EncodedState {
+    pub(crate) bytes: Vec<u8>,
+    pub(crate) chain: Chain,
+}
+
+pub(crate) fn encode_state(state: &ManifestState) -> EncodedState {
     let mut bytes = Vec::new();
     put_header(&mut bytes);
     let chain = put_edit(&mut bytes, Chain::default(), &state.whole_edit());
-    (bytes, chain)
+    EncodedState { bytes, chain }
 }
 
 /// Writes a new manifest file and makes it the current one.
 fn write_file(fs: &Arc<dyn Fs>, dir: &Path, number: u64, state: ManifestState, stop: &StopState) -> Result<Manifest> {
-    let (bytes, chain) = state_bytes(&state);
+    let EncodedState { bytes, chain } = encode_state(&state);
     let name = manifest_name(number);
     let path = dir.join(&name);
     let file = put_file(fs, &path, &bytes, stop)?;
@@ -252,7 +261,7 @@ fn write_file(fs: &Arc<dyn Fs>, dir: &Path, number: u64, state: ManifestState, s
         state_bytes: len,
         chain,
         state,
-        rotate_bytes: u64::MAX,
+        rotate_bytes: MANIFEST_BYTES_MAX,
         unsynced: None,
         incomplete: false,
     })

@@ -220,7 +220,7 @@ impl MergeCursor {
     /// Returns the LSN that superseded the current entry, if it is in a history table.
     pub(crate) fn superseded(&self) -> Option<Lsn> {
         match self.first() {
-            Some(MergeSource::History(h)) => Some(h.by),
+            Some(MergeSource::History(h)) => Some(h.current.by),
             _ => None,
         }
     }
@@ -409,10 +409,8 @@ impl LevelCursor {
 pub(crate) struct HistoryCursor {
     table: TableCursor,
     lsn: Option<Lsn>,
-    /// The LSN that superseded the current version.
-    by: Lsn,
-    /// Whether the current version is a put, and the offset of its envelope.
-    present: (bool, usize),
+    /// The decoded value of the table's current entry.
+    current: SupersededVersion,
     /// The current key, and the number of its versions so far.
     key: Vec<u8>,
     versions: u64,
@@ -424,16 +422,15 @@ pub(crate) struct HistoryCursor {
 
 impl HistoryCursor {
     pub(crate) const fn new(table: TableCursor, lsn: Option<Lsn>) -> Self {
-        Self { table, lsn, by: Lsn::ZERO, present: (false, 0), key: Vec::new(), versions: 0, hit: None, hit_bytes: 0 }
+        let current = SupersededVersion { by: Lsn::ZERO, put: false, envelope_at: 0 };
+        Self { table, lsn, current, key: Vec::new(), versions: 0, hit: None, hit_bytes: 0 }
     }
 
     fn advance(&mut self, skipped: &mut u64) -> Result<bool> {
         self.hit = None;
         while self.table.advance()? {
             let Some(entry) = self.table.entry() else { break };
-            let s = SupersededVersion::decode(entry.value.unwrap_or_default())?;
-            self.by = s.by;
-            self.present = (s.put, s.envelope_at);
+            self.current = SupersededVersion::decode(entry.value.unwrap_or_default())?;
             let Some(lsn) = self.lsn else { return Ok(true) };
             if entry.key != self.key {
                 entry.key.clone_into(&mut self.key);
@@ -441,7 +438,7 @@ impl HistoryCursor {
             }
             self.versions += 1;
             let is_visible = if self.versions < VERSIONS_BEFORE_SEEK {
-                entry.lsn <= lsn && lsn < s.by
+                entry.lsn <= lsn && lsn < self.current.by
             } else {
                 self.finish_key(lsn)?
             };
@@ -480,8 +477,7 @@ impl HistoryCursor {
             return Some(EntryRef { key: &self.key, lsn: hit.lsn, value: hit.value() });
         }
         let entry = self.table.entry()?;
-        let (put, at) = self.present;
-        let envelope = entry.value.and_then(|v| v.get(at..));
-        Some(EntryRef { value: envelope.filter(|_| put), ..entry })
+        let envelope = entry.value.and_then(|v| v.get(self.current.envelope_at..));
+        Some(EntryRef { value: envelope.filter(|_| self.current.put), ..entry })
     }
 }

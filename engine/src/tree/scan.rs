@@ -166,8 +166,10 @@ impl Scan {
         if self.merge.may_unload() {
             self.finish_value().inspect_err(|_| self.ended = true)?;
         }
+        // An error leaves this set, and so ends the scan.
         self.ended = true;
-        self.ended = !if self.reverse { self.backward()? } else { self.forward()? };
+        let has_entry = if self.reverse { self.backward()? } else { self.forward()? };
+        self.ended = !has_entry;
         if self.ended {
             return Ok(None);
         }
@@ -175,8 +177,8 @@ impl Scan {
         if self.reverse {
             return Ok(Some(ScanEntry { key, lsn: self.held.lsn, envelope: &self.held.envelope }));
         }
-        let entry = self.merge.entry();
-        Ok(entry.and_then(|e| Some(ScanEntry { key, lsn: e.lsn, envelope: e.value? })))
+        let Some(EntryRef { lsn, value: Some(envelope), .. }) = self.merge.entry() else { return Ok(None) };
+        Ok(Some(ScanEntry { key, lsn, envelope }))
     }
 
     /// Moves `merge` to the next entry that no range delete covers.
@@ -207,6 +209,7 @@ impl Scan {
         let mut is_deleted = false;
         while self.advance()? {
             let Some(entry) = self.merge.entry() else { break };
+            // The version is too new for the view, or a newer one has already decided about the key.
             if entry.lsn > self.lsn || entry.key == self.key {
                 self.skipped.all += 1;
                 self.skipped.record_deleted_value(entry.value.filter(|_| is_deleted).unwrap_or_default());

@@ -685,7 +685,7 @@ fn arbitrary_manifest_bytes_never_panic() {
         epochs: vec![EpochStart { epoch: Epoch(1), lsn: Lsn(1), ts: CommitTs(1) }],
         ..ManifestState::default()
     };
-    let (good, chain) = manifest_file::state_bytes(&state);
+    let manifest_file::EncodedState { bytes: good, chain } = manifest_file::encode_state(&state);
     assert_ne!(chain, Chain::default());
     for _ in 0..3_000 {
         let mut bytes = good.clone();

@@ -280,6 +280,7 @@ impl TreeVersion {
         let bounds = Arc::new(keys);
         let mut sources = self.sources(&bounds, reverse, lsn, true);
         if lsn < self.flushed.lsn {
+            // Versions in history tables were superseded by flushed records, so only an older read needs them.
             let seen = |t: &&Arc<Table>| t.properties().min_lsn <= lsn && t.properties().superseded > lsn;
             let cursor =
                 |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(&bounds), reverse, CachePolicy::Keep);
@@ -309,6 +310,7 @@ impl TreeVersion {
         }
         let cursor = |t: &Arc<Table>| TableCursor::new(Arc::clone(t), Arc::clone(bounds), reverse, CachePolicy::Keep);
         for table in level0.iter().filter(|t| t.properties().overlaps(bounds)) {
+            // The picker lets an expensive merge of level 0 wait only while scans pay little for that.
             table.count_seek();
             sources.push(MergeSource::Table(cursor(table)));
         }

@@ -48,6 +48,13 @@ pub struct Entry {
     pub envelope: Vec<u8>,
 }
 
+/// The state of a key, and the record that has caused it.
+pub(crate) struct NewestChange<R> {
+    /// The last record that has written or deleted the key, or `Lsn::ZERO` if there is none.
+    pub(crate) lsn: Lsn,
+    pub(crate) value: Option<R>,
+}
+
 impl View {
     pub(crate) const fn new(version: Arc<TreeVersion>, lsn: Lsn, ts: CommitTs) -> Self {
         Self { version, lsn, expiry: ExpiryFilter::at(ts) }
@@ -132,21 +139,20 @@ impl View {
         look_up(&self.version, self.lsn, &self.expiry, keyspace, key, read)
     }
 
-    /// As [`View::get_with`]. Also returns the LSN of the key's newest change, which may have deleted it, or `Lsn::ZERO` if
-    /// there is none.
+    /// As [`View::get_with`], but also says when the key has changed last.
     pub(crate) fn get_change<R>(
         &self,
         keyspace: Keyspace,
         key: &[u8],
         read: impl FnOnce(Lsn, &[u8]) -> R,
-    ) -> Result<(Lsn, Option<R>)> {
+    ) -> Result<NewestChange<R>> {
         let key = InternalKey::new(keyspace, key);
         let Some(hit) = self.version.get(&key, self.lsn)? else {
-            return Ok((self.version.covering(&key, self.lsn), None));
+            return Ok(NewestChange { lsn: self.version.covering(&key, self.lsn), value: None });
         };
-        let Some(envelope) = hit.value() else { return Ok((hit.lsn, None)) };
+        let Some(envelope) = hit.value() else { return Ok(NewestChange { lsn: hit.lsn, value: None }) };
         let is_visible = self.expiry.shows(&key, envelope)?;
-        Ok((hit.lsn, is_visible.then(|| read(hit.lsn, envelope))))
+        Ok(NewestChange { lsn: hit.lsn, value: is_visible.then(|| read(hit.lsn, envelope)) })
     }
 
     /// Returns the values of several keys, in the order of `keys`.

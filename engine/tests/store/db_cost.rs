@@ -47,9 +47,9 @@ impl Disk {
     }
 
     fn read_to_open(&self) -> u64 {
-        let (before, _) = self.fs.transferred();
+        let before = self.fs.transferred().read;
         let _db = self.open();
-        self.fs.transferred().0 - before
+        self.fs.transferred().read - before
     }
 }
 

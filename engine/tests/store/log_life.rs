@@ -9,7 +9,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::clock::SimClock;
 use mainstay_engine::exec::Progress;
 use mainstay_engine::fs::Fs;
-use mainstay_engine::fs::sim::SimFs;
+use mainstay_engine::fs::sim::{SimFs, Transferred};
 use mainstay_engine::record::Record;
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::tree::{ReadOnly, View};
@@ -68,9 +68,9 @@ fn read_at_open(records: u32) -> (u64, u64) {
     store.close().unwrap();
     drop(store);
     fs.crash();
-    let before = fs.transferred().0;
+    let before = fs.transferred().read;
     let store = Store::open_embedded(env, Path::new(DIR), &options).unwrap();
-    let read = fs.transferred().0 - before;
+    let read = fs.transferred().read - before;
     assert_eq!(store.applied().get(), Lsn(u64::from(records) + 20));
     // The older log still exists, and is verified when it is read.
     let mut reader = store.log().reader(Lsn(1)).unwrap();
@@ -227,9 +227,9 @@ fn checkpoint_cost(entries: u32, len: usize) -> (usize, u64, u64, u64) {
     }
     flush(&store);
     let calls = fs.io_count();
-    let (read, written) = fs.transferred();
+    let Transferred { read, written } = fs.transferred();
     let made = store.checkpoint(&Path::new(DIR).join("checkpoint")).unwrap();
-    let (now_read, now_written) = fs.transferred();
+    let Transferred { read: now_read, written: now_written } = fs.transferred();
     (made.tables.len(), fs.io_count() - calls, now_read - read, now_written - written)
 }
 

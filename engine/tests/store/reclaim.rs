@@ -374,9 +374,9 @@ fn a_sweep_that_finds_nothing_reads_a_small_part_of_the_tables() {
     (0..3000).for_each(|n| world.put(key(n), 200, None).unwrap());
     world.clock.advance(WINDOW * 2);
     world.write(&Batch::new()).unwrap();
-    let before = world.fs.transferred().0;
+    let before = world.fs.transferred().read;
     world.work();
-    let read = world.fs.transferred().0 - before;
+    let read = world.fs.transferred().read - before;
     let all = world.table_bytes();
     assert!((all / 20..all / 3).contains(&read), "it has read {read} of {all} bytes");
 }

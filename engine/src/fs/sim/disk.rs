@@ -475,8 +475,8 @@ impl Disk {
         self.interruptions = on;
     }
 
-    pub(super) fn transferred(&self) -> (u64, u64) {
-        (self.read_bytes, self.written_bytes)
+    pub(super) fn transferred(&self) -> super::Transferred {
+        super::Transferred { read: self.read_bytes, written: self.written_bytes }
     }
 
     pub(super) fn flip(&mut self, path: &Path, offset: u64, bit: u8) -> io::Result<()> {

@@ -17,12 +17,13 @@ use crate::record::Record;
 mod tails;
 mod walk;
 
+pub(crate) use super::truncate::TruncationIntent;
 #[cfg(feature = "sim")]
 pub(super) use tails::parse_cut_tail_name;
 pub use tails::{CutTailFile, RecordFile, cut_tails};
 pub(crate) use tails::{IntentContent, read_cut_intent};
 pub use walk::Unfinished;
-pub(crate) use walk::{SegmentWalk, find_evidence, headerless_damage};
+pub(crate) use walk::{AfterEnd, DurableClaim, SegmentWalk, find_evidence, headerless_damage};
 
 /// Bytes read from a file at once.
 pub(super) const WINDOW_BYTES: usize = 256 << 10;

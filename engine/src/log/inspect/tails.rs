@@ -7,15 +7,14 @@ use super::BufferedFile;
 use crate::error::{Error, Result};
 use crate::finding::Finding;
 use crate::fs::{Fs, read_file};
-use crate::lsn::{Chain, Epoch, Lsn, Position};
+use crate::lsn::{Epoch, Lsn, Position};
 use crate::record::{HEADER_BYTES, RECORD_BYTES_MAX, Record, RecordError};
 
 /// The content of `log/cut`, which records a truncation in progress.
 pub(crate) enum IntentContent {
     /// No truncation is in progress.
     None,
-    /// The new end of the log, and the chain hash of the first truncated record.
-    Cut(Position, Chain),
+    Cut(TruncationIntent),
     Damaged(Finding),
 }
 
@@ -23,7 +22,7 @@ pub(crate) fn read_cut_intent(fs: &dyn Fs, log_dir: &Path) -> Result<IntentConte
     let path = log_dir.join(INTENT);
     match read_file(fs, &path, 4096) {
         Ok(bytes) => Ok(match TruncationIntent::decode(&bytes) {
-            Ok(i) => IntentContent::Cut(i.end, i.first_cut),
+            Ok(intent) => IntentContent::Cut(intent),
             Err(e) => IntentContent::Damaged(Finding { path, offset: 0, lsn: None, what: e.0.into() }),
         }),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(IntentContent::None),
@@ -55,10 +54,7 @@ impl CutTailFile {
     /// `Io`.
     pub fn read(fs: &dyn Fs, path: &Path) -> Result<Option<Self>> {
         let name = path.file_name().and_then(|n| n.to_str()).unwrap_or_default();
-        let Some((epoch, from, to, committed)) = parse_cut_tail_name(name) else { return Ok(None) };
-        let epoch = Epoch(epoch);
-        let from = Lsn(from);
-        let to = Lsn(to);
+        let Some(CutTailName { epoch, from, to, committed }) = parse_cut_tail_name(name) else { return Ok(None) };
         let bytes = BufferedFile::open(fs, path)?.end;
         Ok(Some(Self { path: path.to_owned(), epoch, from, to, committed, bytes }))
     }
@@ -109,15 +105,23 @@ impl CutTailFile {
     }
 }
 
-/// Returns the epoch of the last record, the LSNs of the first and the last one, and whether they may have been committed.
-pub(crate) fn parse_cut_tail_name(name: &str) -> Option<(u64, u64, u64, bool)> {
+/// The fields of a [`CutTailFile`] that its name has.
+pub(crate) struct CutTailName {
+    pub(crate) epoch: Epoch,
+    pub(crate) from: Lsn,
+    pub(crate) to: Lsn,
+    pub(crate) committed: bool,
+}
+
+pub(crate) fn parse_cut_tail_name(name: &str) -> Option<CutTailName> {
     let stem = name.strip_suffix(".records")?;
     let (hex, committed) = stem.strip_suffix("-committed").map_or((stem, false), |hex| (hex, true));
     let mut numbers = hex.split('-').map(|n| u64::from_str_radix(n, 16).ok());
     let epoch = numbers.next()??;
     let from = numbers.next()??;
     let to = numbers.next()??;
-    (cut_tail_name(epoch, from, to, committed) == name).then_some((epoch, from, to, committed))
+    let parsed = CutTailName { epoch: Epoch(epoch), from: Lsn(from), to: Lsn(to), committed };
+    (cut_tail_name(epoch, from, to, committed) == name).then_some(parsed)
 }
 
 /// All files of truncated records in a data directory, sorted by name.

@@ -4,12 +4,12 @@
 
 use std::path::{Path, PathBuf};
 
-use super::super::files::{expected_salt, find_record};
+use super::super::files::{SegmentSalt, expected_salt, find_record};
 use super::super::frame;
-use super::{BufferedFile, SegmentHeader, SegmentReader, WINDOW_BYTES};
+use super::{BufferedFile, SegmentHeader, SegmentReader, TruncationIntent, WINDOW_BYTES};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
-use crate::lsn::{Chain, Lsn, Position};
+use crate::lsn::{Lsn, Position};
 use crate::record::RECORD_BYTES_MAX;
 
 /// An incomplete write at the end of the log, interrupted by a crash or still in progress. Recovery replaces it with
@@ -45,10 +45,10 @@ pub(crate) struct SegmentWalk {
     /// The highest LSN that a valid frame states to be durable.
     pub(crate) evidence: Lsn,
     /// The LSN whose position is recorded in `met`.
-    wanted: Lsn,
+    wanted: Option<Lsn>,
     pub(crate) met: Option<Position>,
-    /// A truncation in progress: the new end, and the chain hash of the first truncated record.
-    cut: Option<(Position, Chain)>,
+    /// A truncation in progress.
+    cut: Option<TruncationIntent>,
     pub(crate) at_cut: bool,
     invalid_frame: Option<InvalidFrame>,
 }
@@ -59,8 +59,8 @@ impl SegmentWalk {
         fs: &dyn Fs,
         path: &Path,
         header: SegmentHeader,
-        wanted: Lsn,
-        cut: Option<(Position, Chain)>,
+        wanted: Option<Lsn>,
+        cut: Option<TruncationIntent>,
     ) -> Result<Self> {
         let reader = SegmentReader::open(fs, path, &header)?;
         let mut walk = Self {
@@ -106,7 +106,7 @@ impl SegmentWalk {
     }
 
     fn note_position(&mut self) {
-        if self.end.lsn == self.wanted {
+        if self.wanted == Some(self.end.lsn) {
             self.met = Some(self.end);
         }
     }
@@ -120,7 +120,7 @@ impl SegmentWalk {
             Ok(None) => Err(None),
             Ok(Some(f)) => match f.record {
                 None => Ok((f.durable, None)),
-                Some(r) if self.cut.is_some_and(|(end, first)| end == self.end && first == r.chain) => {
+                Some(r) if self.cut.is_some_and(|cut| cut.end == self.end && cut.first_cut == r.chain) => {
                     self.at_cut = true;
                     Err(None)
                 }
@@ -147,16 +147,25 @@ impl SegmentWalk {
     }
 }
 
-/// Examines the data after the end of the log at `from`. Returns the first valid frame with this salt that states an
-/// LSN at or above `lsn` to be durable, and the length of the incomplete write. Frames from an earlier use of the
-/// file are ignored.
-pub(crate) fn find_evidence(
-    fs: &dyn Fs,
-    path: &Path,
-    salt: u32,
-    from: u64,
-    lsn: Lsn,
-) -> Result<(Option<(u64, Lsn)>, u64)> {
+/// What follows the last valid frame of the log.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct AfterEnd {
+    /// The first frame that proves that a missing record was durable.
+    pub(crate) evidence: Option<DurableClaim>,
+    /// Length of the incomplete write.
+    pub(crate) unfinished_bytes: u64,
+}
+
+/// The valid frame at `offset` states that the log was durable up to `durable`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct DurableClaim {
+    pub(crate) offset: u64,
+    pub(crate) durable: Lsn,
+}
+
+/// Examines the data after the end of the log at `from`. `lsn` is that of the first missing record. Frames from an earlier use of
+/// the file have another salt, and are ignored.
+pub(crate) fn find_evidence(fs: &dyn Fs, path: &Path, salt: u32, from: u64, lsn: Lsn) -> Result<AfterEnd> {
     let mut window = BufferedFile::open(fs, path)?;
     let end = window.end;
     let first = window.from(from, frame::HEADER_BYTES)?;
@@ -173,21 +182,22 @@ pub(crate) fn find_evidence(
         if found.is_none()
             && let Some(durable) = frame::evidence(bytes, salt).filter(|d| *d >= lsn)
         {
-            found = Some((at, durable));
+            found = Some(DurableClaim { offset: at, durable });
         }
     })?;
-    Ok((found, last.min(end).saturating_sub(from)))
+    Ok(AfterEnd { evidence: found, unfinished_bytes: last.min(end).saturating_sub(from) })
 }
 
 /// Describes the damage of segment `seq`, which has no header, after a log that ends at `end`. `before` is the
-/// sequence number and salt of an earlier segment.
+/// header of an earlier segment.
 pub(crate) fn headerless_damage(
     fs: &dyn Fs,
     path: &Path,
     seq: u64,
     end: Lsn,
-    before: Option<(u64, u32)>,
+    before: Option<SegmentHeader>,
 ) -> Result<Option<String>> {
+    let before = before.map(|header| SegmentSalt { seq: header.sequence, salt: header.salt });
     Ok(find_record(&mut BufferedFile::open(fs, path)?, end, expected_salt(before, seq))?.damage())
 }
 

@@ -32,8 +32,15 @@ pub(in crate::store) struct WriteHeadroom {
     grace_bytes: AtomicU64,
     /// The node whose full disk stops writes that add data, or 0.
     full_replica: AtomicU64,
-    /// Some recent LSNs, each with the size of the log up to it. All but the first are not applied yet.
-    marks: Mutex<VecDeque<(Lsn, u64)>>,
+    /// Some recent records. All but the first are not applied yet.
+    marks: Mutex<VecDeque<LogMark>>,
+}
+
+/// A record, and the size of the log up to it.
+#[derive(Debug)]
+struct LogMark {
+    lsn: Lsn,
+    bytes: u64,
 }
 
 impl Store {
@@ -177,15 +184,15 @@ impl Store {
         let applied = self.tree.applied().lsn;
         let (last, bytes) = self.log.last_with_bytes();
         // The log counts from zero after a truncation.
-        if applied >= last.lsn || marks.back().is_some_and(|(_, before)| *before > bytes) {
+        if applied >= last.lsn || marks.back().is_some_and(|mark| mark.bytes > bytes) {
             marks.clear();
         }
-        if marks.back().is_none_or(|(_, before)| bytes >= before + step) {
-            marks.push_back((last.lsn, bytes));
+        if marks.back().is_none_or(|mark| bytes >= mark.bytes + step) {
+            marks.push_back(LogMark { lsn: last.lsn, bytes });
         }
-        while marks.get(1).is_some_and(|(lsn, _)| *lsn <= applied) {
+        while marks.get(1).is_some_and(|mark| mark.lsn <= applied) {
             marks.pop_front();
         }
-        marks.front().map_or(0, |(_, before)| bytes.saturating_sub(*before))
+        marks.front().map_or(0, |mark| bytes.saturating_sub(mark.bytes))
     }
 }

@@ -65,6 +65,20 @@ pub(super) struct Arena {
     pool: ChunkPool,
 }
 
+/// A key to add. Records have the keyspace byte apart from the key, and joining them first would cost a copy.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SplitKey<'a> {
+    /// `None` if `rest` starts with the keyspace byte.
+    pub(super) keyspace: Option<u8>,
+    pub(super) rest: &'a [u8],
+}
+
+impl<'a> SplitKey<'a> {
+    pub(super) const fn whole(key: &'a [u8]) -> Self {
+        Self { keyspace: None, rest: key }
+    }
+}
+
 impl Arena {
     /// Creates an empty arena that takes chunks from `pool`, and returns them there when it is dropped.
     pub(super) fn new(pool: ChunkPool) -> Self {
@@ -102,10 +116,9 @@ impl Arena {
         self.bytes + self.chunks.capacity() * size_of::<Vec<u8>>()
     }
 
-    /// Copies an entry into the arena. The first byte of the key can be separate. The caller must have checked
-    /// [`Arena::has_room`].
-    pub(super) fn push(&mut self, lsn: Lsn, key: (Option<u8>, &[u8]), value: Option<&[u8]>) -> EntryAddress {
-        let key_len = usize::from(key.0.is_some()) + key.1.len();
+    /// Copies an entry into the arena. The caller must have checked [`Arena::has_room`].
+    pub(super) fn push(&mut self, lsn: Lsn, key: SplitKey<'_>, value: Option<&[u8]>) -> EntryAddress {
+        let key_len = usize::from(key.keyspace.is_some()) + key.rest.len();
         let bytes = value.unwrap_or_default();
         let put = if value.is_some() { PUT } else { 0 };
         let at = self.place((HEADER + key_len + bytes.len()).next_multiple_of(UNIT));
@@ -114,8 +127,8 @@ impl Arena {
         chunk.extend_from_slice(&lsn.0.to_le_bytes());
         chunk.extend_from_slice(&(key_len as u32).to_le_bytes());
         chunk.extend_from_slice(&(bytes.len() as u32 | put).to_le_bytes());
-        chunk.extend(key.0);
-        chunk.extend_from_slice(key.1);
+        chunk.extend(key.keyspace);
+        chunk.extend_from_slice(key.rest);
         chunk.extend_from_slice(bytes);
         chunk.resize(chunk.len().next_multiple_of(UNIT), 0);
         addr
@@ -216,7 +229,11 @@ mod tests {
             let key = vec![n as u8; sizes[n as usize % 8]];
             let value = vec![!n as u8; sizes[n as usize * 5 % 12]];
             let value = (n % 7 != 0).then_some(value);
-            let parts = if n % 2 == 0 { (None, &key[..]) } else { (key.first().copied(), key.get(1..).unwrap_or(&[])) };
+            let parts = if n % 2 == 0 {
+                SplitKey::whole(&key)
+            } else {
+                SplitKey { keyspace: key.first().copied(), rest: key.get(1..).unwrap_or(&[]) }
+            };
             let addr = arena.push(Lsn(n << 40 | n), parts, value.as_deref());
             made.push((addr, n << 40 | n, key, value));
         }
@@ -229,17 +246,17 @@ mod tests {
     fn the_reported_memory_is_what_was_allocated() {
         let mut arena = Arena::default();
         assert_eq!(arena.bytes(), 0);
-        arena.push(Lsn(1), (None, b"k"), Some(b"v"));
+        arena.push(Lsn(1), SplitKey::whole(b"k"), Some(b"v"));
         assert!(arena.bytes() < 512, "{}", arena.bytes());
         for n in 0..100_000_u64 {
-            arena.push(Lsn(n), (None, b"some key of 20 bytes"), Some(&[7; 100]));
+            arena.push(Lsn(n), SplitKey::whole(b"some key of 20 bytes"), Some(&[7; 100]));
         }
         let used = 136 * 100_000;
         let all = arena.bytes();
         assert!(all >= used && all < used + used / 20 + CHUNK, "{all} bytes for {used}");
         let real: usize = arena.chunks.iter().map(Vec::capacity).sum();
         assert_eq!(arena.bytes, real);
-        arena.push(Lsn(9), (None, b"k"), Some(&[0; 2 * CHUNK]));
+        arena.push(Lsn(9), SplitKey::whole(b"k"), Some(&[0; 2 * CHUNK]));
         assert_eq!(arena.bytes - real, HEADER + 8 + 2 * CHUNK);
     }
 
@@ -248,7 +265,7 @@ mod tests {
         let pool = Arena::pool(2 * CHUNK);
         let fill = || {
             let mut arena = Arena::new(pool.clone());
-            (0..40_000).for_each(|n| _ = arena.push(Lsn(n), (None, b"key"), Some(&[7; 100])));
+            (0..40_000).for_each(|n| _ = arena.push(Lsn(n), SplitKey::whole(b"key"), Some(&[7; 100])));
             arena
         };
         let arena = fill();
@@ -262,7 +279,7 @@ mod tests {
         let mut arena = fill();
         assert_eq!(arena.chunks.iter().filter(|c| kept.contains(&c.as_ptr())).count(), 2);
         assert!(pool.take().is_none(), "not reused");
-        let addr = arena.push(Lsn(9), (None, b"key"), None);
+        let addr = arena.push(Lsn(9), SplitKey::whole(b"key"), None);
         check(&arena, addr, 9, b"key", None);
     }
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::batch::{Batch, Op, check, raw_ops};
+use crate::batch::{Batch, CheckedOps, Op, check, raw_ops};
 use crate::codec::Malformed;
 use crate::lsn::Lsn;
 use crate::record::{Kind, Record, TimelineStart};
@@ -43,7 +43,7 @@ impl<'a> RecordChanges<'a> {
             Kind::Batch => {
                 let mut ranges = false;
                 let mut last = None;
-                let (ops, count) = check(record.body, |op| {
+                let CheckedOps { ops, count } = check(record.body, |op| {
                     ranges |= matches!(op, Op::DeleteRange { .. });
                     last = Some(op);
                 })?;

@@ -7,7 +7,7 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use crate::table::filter::probes;
+use crate::table::filter::{FilterBit, probes};
 
 const WORDS: usize = 8;
 const BITS_PER_KEY: usize = 10;
@@ -53,7 +53,8 @@ fn block(part: &[Block], hash: u64) -> Option<&[AtomicU64; WORDS]> {
 fn holds(part: &[Block], hash: u64) -> bool {
     // A branch for each bit would often be mispredicted.
     block(part, hash).is_some_and(|b| {
-        probes(hash).fold(0, |missing, (word, bit)| missing | (bit & !b[word].load(Ordering::Relaxed))) == 0
+        probes(hash).fold(0, |missing, FilterBit { word, mask }| missing | (mask & !b[word].load(Ordering::Relaxed)))
+            == 0
     })
 }
 
@@ -79,10 +80,10 @@ impl MemtableFilter {
         }
         let newest = if size.room == 0 && used < PARTS { Some(self.grow(used, size)) } else { newest };
         size.room = size.room.saturating_sub(1);
-        for (word, bit) in probes(hash) {
+        for FilterBit { word, mask } in probes(hash) {
             if let Some(b) = newest.and_then(|p| block(p, hash)) {
                 // There is only one writer, so no bit is set between load and store.
-                b[word].store(b[word].load(Ordering::Relaxed) | bit, Ordering::Relaxed);
+                b[word].store(b[word].load(Ordering::Relaxed) | mask, Ordering::Relaxed);
             }
         }
     }

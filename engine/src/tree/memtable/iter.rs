@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::lsn::Lsn;
 use crate::table::budget::{self, BYTES_PER_STEP};
 use crate::table::large_reads::{self, LARGE_BYTES};
-use crate::table::{EntryRef, VERSIONS_BEFORE_SEEK};
+use crate::table::{EntryRef, KeyVersion, VERSIONS_BEFORE_SEEK};
 use crate::{KeyBound, KeyRange};
 
 use super::Memtable;
@@ -30,9 +30,17 @@ const FIRST_BYTES: usize = 512;
 #[derive(Debug, Default)]
 struct Chunk {
     bytes: Vec<u8>,
-    entries: Vec<(Range<usize>, Lsn, Option<Range<usize>>)>,
+    entries: Vec<CopiedEntry>,
     /// The length of the last entry's value if it is large, or else 0. Its range is at the end of `bytes`, or beyond it.
     large_bytes: usize,
+}
+
+/// An entry whose key and value are in [`Chunk::bytes`].
+#[derive(Debug)]
+struct CopiedEntry {
+    key: Range<usize>,
+    lsn: Lsn,
+    value: Option<Range<usize>>,
 }
 
 impl Chunk {
@@ -53,11 +61,11 @@ impl Chunk {
             }
             small => small.map(copy),
         };
-        self.entries.push((key, entry.lsn, value));
+        self.entries.push(CopiedEntry { key, lsn: entry.lsn, value });
     }
 
     fn unload(&mut self) {
-        if let Some((key, ..)) = self.entries.last().filter(|_| self.large_bytes > 0) {
+        if let Some(CopiedEntry { key, .. }) = self.entries.last().filter(|_| self.large_bytes > 0) {
             self.bytes.truncate(key.end);
             self.bytes.shrink_to_fit();
         }
@@ -65,7 +73,7 @@ impl Chunk {
 
     #[inline(always)]
     fn get(&self, index: usize) -> Option<EntryRef<'_>> {
-        let (key, lsn, value) = self.entries.get(index)?;
+        let CopiedEntry { key, lsn, value } = self.entries.get(index)?;
         let slice = |at: &Range<usize>| self.bytes.get(at.clone()).unwrap_or_default();
         Some(EntryRef { key: slice(key), lsn: *lsn, value: value.as_ref().map(slice) })
     }
@@ -83,7 +91,7 @@ pub(crate) struct MemtableCursor {
     /// The LSN of the memtable's last record when the chunk was copied.
     max_lsn: Lsn,
     /// The next chunk starts after this position.
-    last: Option<(Vec<u8>, Lsn)>,
+    last: Option<KeyVersion>,
     /// Number of entries to copy next time.
     items: usize,
     chunk: Chunk,
@@ -180,7 +188,7 @@ impl MemtableCursor {
         }
         if self.next >= self.chunk.entries.len() {
             match to {
-                KeyBound::Key(to) => self.last = Some((to.to_vec(), Lsn::MAX)),
+                KeyBound::Key(to) => self.last = Some(KeyVersion { key: to.to_vec(), lsn: Lsn::MAX }),
                 KeyBound::End => self.done = true,
             }
             self.items = FIRST_ITEMS;
@@ -202,10 +210,10 @@ impl MemtableCursor {
         // Without a bound on this side, the walk starts at the end of the memtable and needs no search.
         let edge = if reverse { end.into_key() } else { (!start.is_empty()).then_some(start) };
         let mut walk = walk_from(match &self.last {
-            Some((key, lsn)) => Some(SearchKey { key, lsn: *lsn }),
+            Some(KeyVersion { key, lsn }) => Some(SearchKey { key, lsn: *lsn }),
             None => edge.map(|key| SearchKey { key, lsn: Lsn::MAX }),
         });
-        if let Some((key, lsn)) = &self.last {
+        if let Some(KeyVersion { key, lsn }) = &self.last {
             // Skip the last visited entry, unless it was overwritten.
             walk.next_if(|entry| entry.lsn == *lsn && entry.key == key);
         }
@@ -234,7 +242,7 @@ impl MemtableCursor {
             }
             let is_full = self.chunk.bytes.len() >= CHUNK_BYTES || self.chunk.large_bytes > 0;
             if self.chunk.entries.len() >= self.items || visits >= CHUNK_VISITS || is_full {
-                let (key, lsn) = self.last.get_or_insert_default();
+                let KeyVersion { key, lsn } = self.last.get_or_insert_default();
                 key.clear();
                 key.extend_from_slice(first.key);
                 *lsn = if self.newest_only { beyond } else { first.lsn };

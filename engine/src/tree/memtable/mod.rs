@@ -36,7 +36,7 @@ pub(crate) use change::RecordChanges;
 pub(crate) use chunk_pool::ChunkPool;
 pub(crate) use iter::MemtableCursor;
 
-use arena::{Arena, ArenaEntry, EntryAddress};
+use arena::{Arena, ArenaEntry, EntryAddress, SplitKey};
 use change::InsertPlan;
 use filter::{FilterSize, MemtableFilter};
 use slots::SearchKey;
@@ -45,7 +45,8 @@ use trees::KeyspaceTrees;
 /// Maximum number of operations to add before readers can take the lock.
 const APPLY_OPS: usize = 128;
 /// Number of entries that [`Memtable::for_each`] prefetches together, and of the cache lines for each.
-const READ_AHEAD: (usize, usize) = (32, 3);
+const PREFETCH_ENTRIES: usize = 32;
+const PREFETCH_LINES: usize = 3;
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -76,8 +77,8 @@ pub(crate) struct Memtable {
 }
 
 impl Inner {
-    fn add(&mut self, filter: &MemtableFilter, lsn: Lsn, key: (Option<u8>, &[u8]), value: Option<&[u8]>) {
-        if let (Some(space), key) = key
+    fn add(&mut self, filter: &MemtableFilter, lsn: Lsn, NewEntry { key, value }: NewEntry<'_>) {
+        if let SplitKey { keyspace: Some(space), rest: key } = key
             && is_session_key(Keyspace(space), key)
             && value.is_some_and(|value| self.overwrite(lsn, &InternalKey::new(Keyspace(space), key), value))
         {
@@ -177,17 +178,19 @@ impl Memtable {
         match change.plan {
             InsertPlan::Nothing => {}
             InsertPlan::One(op) => {
-                if let Some((space, key, value)) = parts(op) {
-                    inner.add(&self.filter, at.lsn, (space, key), value);
+                if let Some(entry) = NewEntry::of(op) {
+                    inner.add(&self.filter, at.lsn, entry);
                 }
             }
-            InsertPlan::InOrder(ops) => inner = self.add_all(inner, at.lsn, &mut raw_ops(ops).filter_map(parts)),
+            InsertPlan::InOrder(ops) => inner = self.add_all(inner, at.lsn, &mut raw_ops(ops).filter_map(NewEntry::of)),
             InsertPlan::Settled(entries, ranges) => {
                 inner.bound_bytes += ranges.iter().map(|r| heap_bytes(&r.keys)).sum::<usize>();
                 ranges.iter().for_each(|r| inner.range_index.insert(r));
                 inner.ranges.extend(ranges);
                 self.has_ranges.store(true, Ordering::Release);
-                inner = self.add_all(inner, at.lsn, &mut entries.iter().map(|(k, v)| (None, k.as_slice(), *v)));
+                let mut entries =
+                    entries.iter().map(|(key, value)| NewEntry { key: SplitKey::whole(key), value: *value });
+                inner = self.add_all(inner, at.lsn, &mut entries);
             }
         }
         self.bytes.store(inner.bytes(), Ordering::Relaxed);
@@ -199,14 +202,14 @@ impl Memtable {
         &'a self,
         mut inner: RwLockWriteGuard<'a, Inner>,
         lsn: Lsn,
-        entries: &mut dyn Iterator<Item = Parts<'_>>,
+        entries: &mut dyn Iterator<Item = NewEntry<'_>>,
     ) -> RwLockWriteGuard<'a, Inner> {
-        for (n, (space, key, value)) in entries.enumerate() {
+        for (n, entry) in entries.enumerate() {
             if n % APPLY_OPS == APPLY_OPS - 1 {
                 drop(inner);
                 inner = self.write();
             }
-            inner.add(&self.filter, lsn, (space, key), value);
+            inner.add(&self.filter, lsn, entry);
         }
         inner
     }
@@ -217,11 +220,11 @@ impl Memtable {
         let mut walk = trees.walk(arena, None, false);
         let mut next = Vec::new();
         loop {
-            next.extend(walk.by_ref().take(READ_AHEAD.0));
+            next.extend(walk.by_ref().take(PREFETCH_ENTRIES));
             if next.is_empty() {
                 return Ok(());
             }
-            next.iter().for_each(|addr| arena.prefetch(*addr, READ_AHEAD.1));
+            next.iter().for_each(|addr| arena.prefetch(*addr, PREFETCH_LINES));
             for ArenaEntry { key, lsn, value } in next.drain(..).map(|addr| arena.entry(addr)) {
                 visit(EntryRef { key, lsn, value })?;
             }
@@ -305,14 +308,22 @@ fn heap_bytes(keys: &KeyRange) -> usize {
     }
 }
 
-/// The keyspace byte if it is separate, the key, and the value of a put.
-type Parts<'a> = (Option<u8>, &'a [u8], Option<&'a [u8]>);
+/// A put or a delete to add to a memtable.
+#[derive(Clone, Copy)]
+struct NewEntry<'a> {
+    key: SplitKey<'a>,
+    /// `None` for a delete.
+    value: Option<&'a [u8]>,
+}
 
-fn parts(op: Op<'_>) -> Option<Parts<'_>> {
-    match op {
-        Op::Put { keyspace, key, envelope } => Some((Some(keyspace.0), key, Some(envelope))),
-        Op::Delete { keyspace, key } => Some((Some(keyspace.0), key, None)),
-        // Batches with range deletes use [`InsertPlan::Settled`] instead.
-        Op::DeleteRange { .. } => None,
+impl<'a> NewEntry<'a> {
+    fn of(op: Op<'a>) -> Option<Self> {
+        let split = |keyspace: Keyspace, rest| SplitKey { keyspace: Some(keyspace.0), rest };
+        match op {
+            Op::Put { keyspace, key, envelope } => Some(Self { key: split(keyspace, key), value: Some(envelope) }),
+            Op::Delete { keyspace, key } => Some(Self { key: split(keyspace, key), value: None }),
+            // Batches with range deletes use [`InsertPlan::Settled`] instead.
+            Op::DeleteRange { .. } => None,
+        }
     }
 }

@@ -192,7 +192,7 @@ mod tests {
         for (n, key) in keys.iter().enumerate() {
             let search_key = SearchKey { key, lsn: Lsn(1) };
             assert_eq!(slots.find(&arena, &search_key), Err(n));
-            slots.insert(n, key, arena.push(Lsn(1), (None, key), None));
+            slots.insert(n, key, arena.push(Lsn(1), crate::tree::memtable::SplitKey::whole(key), None));
             assert_eq!(slots.find(&arena, &search_key), Ok(n));
             assert_eq!(slots.find(&arena, &SearchKey { lsn: Lsn(0), ..search_key }), Err(n + 1));
         }

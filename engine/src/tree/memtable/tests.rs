@@ -462,7 +462,7 @@ fn timings() {
             let mut alone = Inner::default();
             rows[7].push(ns_each(&clock, TIMED, || {
                 for (k, r) in keys.iter().zip(&decoded) {
-                    let addr = alone.arena.push(r.header.lsn, (None, k), r.body.get(..103));
+                    let addr = alone.arena.push(r.header.lsn, SplitKey::whole(k), r.body.get(..103));
                     alone.trees.insert(&alone.arena, alone.arena.entry(addr).key, addr);
                 }
             }));

@@ -263,7 +263,7 @@ impl BTree {
 
     /// Returns the first entry at or after a position, or the end. If all slots of a leaf are before the position, this
     /// is the slot after the last one, and the entry is the first one of the next leaf.
-    fn seek(&self, arena: &Arena, search_key: &SearchKey<'_>) -> (u32, usize) {
+    fn seek(&self, arena: &Arena, search_key: &SearchKey<'_>) -> LeafSlot {
         if !search_key.key.starts_with(&self.shared) {
             // All keys start with `shared`, so all of them are on the same side of this key.
             return if search_key.key < self.shared.as_slice() { self.first() } else { self.end() };
@@ -274,16 +274,16 @@ impl BTree {
             at = node.children[node.child_of(arena, search_key)];
         }
         let (Ok(i) | Err(i)) = self.leaves[at].slots.find(arena, search_key);
-        (at, i)
+        LeafSlot { leaf: at, slot: i }
     }
 
-    const fn first(&self) -> (u32, usize) {
+    const fn first(&self) -> LeafSlot {
         // A split never changes the number of the left node.
-        (0, 0)
+        LeafSlot { leaf: 0, slot: 0 }
     }
 
-    fn end(&self) -> (u32, usize) {
-        (self.last, self.leaves[self.last].slots.len())
+    fn end(&self) -> LeafSlot {
+        LeafSlot { leaf: self.last, slot: self.leaves[self.last].slots.len() }
     }
 
     /// Returns the first entry at or after a position.
@@ -294,14 +294,20 @@ impl BTree {
     /// Iterates over the entries at or after a position, or over all, in ascending order. With `reverse`, iterates over
     /// those before it, or over all, in descending order.
     pub(super) fn walk(&self, arena: &Arena, from: Option<&SearchKey<'_>>, reverse: bool) -> BTreeIter<'_> {
-        let (leaf, slot) = match from {
-            _ if self.empty => (NO_LEAF, 0),
+        let LeafSlot { leaf, slot } = match from {
+            _ if self.empty => LeafSlot { leaf: NO_LEAF, slot: 0 },
             Some(search_key) => self.seek(arena, search_key),
             None if reverse => self.end(),
             None => self.first(),
         };
         BTreeIter { tree: self, leaf, slot, reverse }
     }
+}
+
+/// A position in the leaves of a tree.
+struct LeafSlot {
+    leaf: u32,
+    slot: usize,
 }
 
 pub(super) struct BTreeIter<'a> {

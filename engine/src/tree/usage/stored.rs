@@ -215,8 +215,8 @@ impl UsageSearch<'_> {
             known.end = (blocks.within(&self.bounds_of(last)).end - 1).clamp(block + 1, run.end);
             self.sizes.add(last, blocks.bytes(block + 1..known.end));
         }
-        let rest = [(run.start, known.start), (known.end, run.end)];
-        let rest = rest.map(|(start, end)| BlockRun { bytes: blocks.bytes(start..end), start, end, ..run });
+        let rest = [run.start..known.start, known.end..run.end];
+        let rest = rest.map(|Range { start, end }| BlockRun { bytes: blocks.bytes(start..end), start, end, ..run });
         Ok(rest.into_iter().filter(|run| run.start < run.end))
     }
 }
