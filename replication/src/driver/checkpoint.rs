@@ -5,7 +5,6 @@
 //! and those that the primary lacks are saved (see `lost`). After a restore, an empty node can leave tables out (see `offer`).
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::log::Slot;
@@ -16,6 +15,7 @@ use mainstay_engine::{Epoch, Error, Lsn, Position, Result, TimelineId};
 use mainstay_tasks::blocking;
 
 use super::receiver::{CheckpointParts, TransferReceiver, next_part};
+use super::retention::transfer_slot;
 use super::staged_log::StagedLog;
 use super::staged_transfer::StagedTransfer;
 use super::transport::{BaseOffer, CheckpointPart, CheckpointRequest, TransportError};
@@ -71,15 +71,15 @@ impl Driver {
             FetchError::Own(e) => e.to_string(),
             FetchError::Peer(why) => why,
         };
-        self.set_trouble(Some(Trouble::TransferFailed(why)));
-        let failures = self.failed_transfers.fetch_add(1, Ordering::Relaxed).min(8);
+        self.status.set_trouble(Some(Trouble::TransferFailed(why)));
+        let failures = self.incoming.count_failure().min(8);
         Ok(10 * RETRY * (1 << failures))
     }
 
     /// Resets the backoff and the trouble of [`Driver::note_failed_transfer`], once no transfer is needed.
     pub(super) fn forget_failed_transfers(&self) {
-        if self.failed_transfers.swap(0, Ordering::Relaxed) > 0 {
-            self.set_trouble(None);
+        if self.incoming.take_failures() > 0 {
+            self.status.set_trouble(None);
         }
     }
 
@@ -92,15 +92,6 @@ impl Driver {
         StagedTransfer::declare_empty(&self.env, &self.settings.dir).map(drop)
     }
 
-    /// Removes the tables of an interrupted transfer once they are not needed, unless another transfer is running.
-    pub(super) async fn discard_incoming(&self) {
-        let Some(tables) = Arc::clone(&self.receiving).try_lock_owned().ok().filter(|t| t.may_exist()) else { return };
-        self.set_transferred_bytes(0);
-        if let Err(e) = blocking(move || tables.discard()).await {
-            tracing::debug!(error = %e, "cannot remove the tables of an interrupted transfer");
-        }
-    }
-
     /// Receives a transfer of all of the primary's data beside this node's own.
     pub(super) async fn fetch_transfer(self: &Arc<Self>, addr: &str) -> FetchResult<ReceivedTransfer> {
         let receiver = TransferReceiver::begin(self).await;
@@ -108,9 +99,9 @@ impl Driver {
         // The node will copy its own records after the checkpoint to the new log, so it must retain them. It does not know the
         // position of the checkpoint yet, which can be older or newer than what it has applied.
         let store = self.store();
-        let first_slot = store.map(|store| self.retain_log_for_transfer(store, "transfer", store.applied().get()));
+        let first_slot = store.map(|store| transfer_slot(store, "transfer", store.applied().get()));
         let checkpoint = self.request_checkpoint(addr, request).await?.into_checkpoint()?;
-        let slot = store.map(|store| self.retain_log_for_transfer(store, "transfer", checkpoint.header.position.lsn));
+        let slot = store.map(|store| transfer_slot(store, "transfer", checkpoint.header.position.lsn));
         drop(first_slot);
         receive_all_tables(receiver, checkpoint, slot).await
     }
@@ -222,7 +213,7 @@ impl ReceivedTransfer {
             let driver = &self.receiver.driver;
             debug_assert_eq!(self.log.is_some(), driver.store().is_some(), "only a node with data has a staged log");
             debug_assert!(
-                self.log.is_none() || !driver.is_open.load(Ordering::Acquire),
+                self.log.is_none() || !driver.lifecycle.is_open(),
                 "a node whose data is being replaced still takes part in elections"
             );
             let _append_lock = driver.append_lock();
@@ -246,7 +237,7 @@ impl ReceivedTransfer {
         };
         let is_copied = staged.extend_from(store, &self.epochs)?;
         staged.close()?;
-        let is_saved = lost::save(store, self.timeline, &self.epochs, driver.tail_may_be_acknowledged())?;
+        let is_saved = lost::save(store, self.timeline, &self.epochs, driver.early_acks.tail_may_be_acknowledged())?;
         Ok(is_copied && is_saved)
     }
 }

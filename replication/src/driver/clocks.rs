@@ -52,12 +52,35 @@ struct ClockOffset {
     at: Duration,
 }
 
+/// By how many microseconds the clock of a node is ahead of the local one. The order is that of the clocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct NodeClock {
+    ahead: i64,
+    node: NodeId,
+}
+
+/// The time of the cluster as this node has learned it.
+#[derive(Clone, Copy, Debug)]
+struct LearnedTime {
+    time: CommitTs,
+    /// The monotonic clock of this node at that moment.
+    at: Duration,
+}
+
+impl LearnedTime {
+    /// Returns the time of the cluster when the monotonic clock shows `now`.
+    fn continued_to(self, now: Duration) -> CommitTs {
+        let elapsed_us = u64::try_from(now.saturating_sub(self.at).as_micros()).unwrap_or(u64::MAX);
+        CommitTs(self.time.0.saturating_add(elapsed_us))
+    }
+}
+
 /// What a node knows about the wall clocks of the other nodes, and about the time of the cluster.
 #[derive(Debug, Default)]
 pub(super) struct PeerClocks {
     others: BTreeMap<NodeId, ClockOffset>,
-    /// The time of the cluster as the node last learned it, and its monotonic clock then. A store continues that time by itself.
-    learned: Option<(CommitTs, Duration)>,
+    /// A store continues this time by itself.
+    learned: Option<LearnedTime>,
 }
 
 impl PeerClocks {
@@ -76,10 +99,13 @@ impl PeerClocks {
     }
 
     /// Returns by how much each clock is ahead of the local one, sorted. Nodes that were silent lately do not count.
-    fn differences(&self, me: NodeId, now: Duration) -> Vec<(i64, NodeId)> {
+    fn differences(&self, me: NodeId, now: Duration) -> Vec<NodeClock> {
         let recent = self.others.iter().filter(|(_, m)| now.saturating_sub(m.at) <= PERIOD);
-        let others = recent.map(|(node, m)| (m.previous.map_or(m.ahead, |previous| previous.max(m.ahead)), *node));
-        let mut all: Vec<_> = others.chain([(0, me)]).collect();
+        let others = recent.map(|(node, m)| NodeClock {
+            ahead: m.previous.map_or(m.ahead, |previous| previous.max(m.ahead)),
+            node: *node,
+        });
+        let mut all: Vec<_> = others.chain([NodeClock { ahead: 0, node: me }]).collect();
         all.sort_unstable();
         all
     }
@@ -89,24 +115,21 @@ impl PeerClocks {
     /// the cluster.
     fn median(&self, me: NodeId, cluster: i64, now: Duration) -> i64 {
         let all = self.differences(me, now);
-        let at = |i: usize| all.get(i).map_or(0, |(ahead, _)| *ahead);
+        let at = |i: usize| all.get(i).map_or(0, |clock| clock.ahead);
         cluster.clamp(at((all.len() - 1) / 2), at(all.len() / 2))
     }
 
     /// Chooses the time of a cluster in which no node knows it: that on which a majority of the voters agrees, or else
     /// the earliest that is not before the last record. All times are differences to the local clock.
     fn first_time(&self, me: NodeId, voters: &[NodeId], last: i64, now: Duration) -> i64 {
-        let all = self.differences(me, now).into_iter().filter(|(_, node)| voters.contains(node) || *node == me);
-        let all: Vec<i64> = all.map(|(ahead, _)| ahead).collect();
+        let all =
+            self.differences(me, now).into_iter().filter(|clock| voters.contains(&clock.node) || clock.node == me);
+        let all: Vec<i64> = all.map(|clock| clock.ahead).collect();
         let majority = voters.len() / 2 + 1;
         let agreed = all.windows(majority).find(|w| w[majority - 1].saturating_sub(w[0]) <= AGREE_US);
         let earliest = || all.iter().copied().find(|ahead| *ahead >= last.saturating_sub(AGREE_US));
         agreed.map(|w| w[majority / 2]).or_else(earliest).unwrap_or(last).max(last)
     }
-}
-
-fn later(time: CommitTs, by: Duration) -> CommitTs {
-    CommitTs(time.0.saturating_add(u64::try_from(by.as_micros()).unwrap_or(u64::MAX)))
 }
 
 /// Microseconds by which `a` is after `b`.
@@ -119,9 +142,9 @@ impl Driver {
     /// Returns the format and the clocks that this node sends with each message.
     pub(super) fn sender_info(&self) -> SenderInfo {
         let learned = self.clocks.lock().learned;
-        let time = learned.map_or(CommitTs(0), |(time, at)| match self.store() {
+        let time = learned.map_or(CommitTs(0), |learned| match self.store() {
             Some(store) => store.time(),
-            None => later(time, self.now().saturating_sub(at)),
+            None => learned.continued_to(self.now()),
         });
         let is_slowed = self.store().is_some_and(|store| store.is_time_slowed());
         SenderInfo { max_format: crate::configuration::NEWEST_FORMAT, wall: self.env.clock.wall(), time, is_slowed }
@@ -135,14 +158,14 @@ impl Driver {
             return;
         }
         let follows = {
-            let role = self.role.borrow();
+            let role = self.status.role();
             role.role != RoleName::Primary && role.primary == Some(from.node)
         };
         let mut clocks = self.clocks.lock();
         clocks.note(from.node, sender.wall, self.env.clock.wall(), self.now());
         let learns = sender.time > CommitTs(0) && (follows || clocks.learned.is_none());
         if learns {
-            clocks.learned = Some((sender.time, self.now()));
+            clocks.learned = Some(LearnedTime { time: sender.time, at: self.now() });
         }
         let Some(store) = self.store() else { return };
         if learns {
@@ -172,8 +195,8 @@ impl Driver {
 
     /// Gives a store the time that this node learned before it had data.
     pub(super) fn pass_time_to(&self, store: &Store) {
-        if let Some((time, at)) = self.clocks.lock().learned {
-            store.set_time(later(time, self.now().saturating_sub(at)));
+        if let Some(learned) = self.clocks.lock().learned {
+            store.set_time(learned.continued_to(self.now()));
         }
     }
 
@@ -190,14 +213,14 @@ impl Driver {
         let now = self.now();
         let ahead = clocks.first_time(self.me(), &voters, minus(store.log().last().ts, own), now);
         let time = CommitTs(own.0.saturating_add_signed(ahead));
-        clocks.learned = Some((time, now));
+        clocks.learned = Some(LearnedTime { time, at: now });
         store.set_time(time);
     }
 
     /// On a primary: microseconds by which the time of the cluster is ahead of the median of its machines.
     #[must_use]
     pub fn time_offset(&self) -> Option<i64> {
-        let store = self.store().filter(|_| self.role.borrow().role == RoleName::Primary)?;
+        let store = self.store().filter(|_| self.status.role().role == RoleName::Primary)?;
         let median = self.median_time(&self.clocks.lock(), store);
         Some(minus(store.time(), median))
     }
@@ -222,7 +245,7 @@ impl Driver {
         let mut clocks = self.clocks.lock();
         if !clocks.others.contains_key(&primary.node) && sent_at_us > 0 {
             let time = CommitTs(sent_at_us).max(store.log().last().ts);
-            clocks.learned = Some((time, self.now()));
+            clocks.learned = Some(LearnedTime { time, at: self.now() });
             store.set_time(time);
         }
     }
@@ -232,10 +255,14 @@ impl Driver {
     #[must_use]
     pub fn clock_difference(&self) -> Option<ClockDifference> {
         let all = self.clocks.lock().differences(self.me(), self.now());
-        let behind = all.first()?;
-        let ahead = all.last()?;
-        let difference = Duration::from_micros(ahead.0.abs_diff(behind.0));
-        (ahead.1 != behind.1).then_some(ClockDifference { ahead: ahead.1, behind: behind.1, difference })
+        let earliest = all.first()?;
+        let latest = all.last()?;
+        let difference = Duration::from_micros(latest.ahead.abs_diff(earliest.ahead));
+        (latest.node != earliest.node).then_some(ClockDifference {
+            ahead: latest.node,
+            behind: earliest.node,
+            difference,
+        })
     }
 }
 
@@ -289,15 +316,16 @@ mod tests {
 
     #[test]
     fn slow_messages_and_silent_nodes_do_not_count() {
+        let clock = |ahead, node| NodeClock { ahead, node };
         let mut clocks = PeerClocks::default();
         clocks.note(NodeId(2), CommitTs(HOUR), CommitTs(HOUR + 300), at(0));
         clocks.note(NodeId(2), CommitTs(HOUR), CommitTs(HOUR + 2_000_000), at(1000));
-        assert_eq!(clocks.differences(ME, at(1000)), [(-300, NodeId(2)), (0, ME)]);
-        assert_eq!(clocks.differences(ME, at(7000)), [(0, ME)]);
+        assert_eq!(clocks.differences(ME, at(1000)), [clock(-300, NodeId(2)), clock(0, ME)]);
+        assert_eq!(clocks.differences(ME, at(7000)), [clock(0, ME)]);
         // A clock that was set is noticed after two periods.
         for ms in (7000..20_000).step_by(100) {
             clocks.note(NodeId(2), CommitTs(HOUR), CommitTs(2 * HOUR), at(ms));
         }
-        assert_eq!(clocks.differences(ME, at(20_000)), [(-i64::try_from(HOUR).unwrap(), NodeId(2)), (0, ME)]);
+        assert_eq!(clocks.differences(ME, at(20_000)), [clock(-i64::try_from(HOUR).unwrap(), NodeId(2)), clock(0, ME)]);
     }
 }

@@ -1,4 +1,5 @@
 //! The file `COMMITTED`: the last record that the node knew to be committed, so that a restart does not forget it (R37).
+//! Votes name that record, which shows a candidate whose disk was rolled back that it must not lead.
 //!
 //! The file is a hint that is never synced. It can be a moment old, and a damaged or missing one is ignored. Then the node only
 //! knows less.

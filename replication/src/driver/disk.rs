@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mainstay_engine::Lsn;
 use mainstay_engine::fs::write_atomic;
 use mainstay_tasks::{spawn_blocking, timed};
+use parking_lot::Mutex;
 
 use super::Driver;
 use crate::core::{STALL, Timeouts};
@@ -19,17 +19,32 @@ const NAME: &str = "DISKTEST";
 const SYNCS_OF_TEST: u32 = 2;
 const INTERVAL: Duration = Timeouts::SITE.timeout;
 
+/// The results of the probes.
+#[derive(Debug, Default)]
+pub(super) struct DiskProbes(Mutex<DiskTestState>);
+
+impl DiskProbes {
+    pub(super) fn state(&self) -> DiskTestState {
+        *self.0.lock()
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DiskTestState {
     /// When the running probe began.
     running_since: Option<Duration>,
     /// Since when the probe has been running on an idle node.
-    pub(super) idle_since: Option<Duration>,
+    idle_since: Option<Duration>,
     /// How long the last two successful probes took.
     times: [Duration; 2],
 }
 
 impl DiskTestState {
+    /// How long the probe has been running on an idle node, where no sync of the log can show that the disk is stuck.
+    pub(super) fn idle_sync_age(&self, now: Duration) -> Duration {
+        self.idle_since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
+    }
+
     /// Estimates the time of one sync. A single slow probe does not count, unless it has stalled.
     pub(super) fn sync_time(&self, now: Duration) -> Duration {
         let running = self.running_since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
@@ -43,27 +58,29 @@ impl Driver {
     #[must_use]
     pub fn sync_time(&self) -> Duration {
         let now = self.now();
-        self.disk.lock().sync_time(now)
+        self.disk.state().sync_time(now)
     }
 
     /// Replaces an empty file again and again.
     pub(super) async fn test_disk(self: Arc<Self>) {
-        let mut last = Lsn::MAX;
+        let mut last_seen = None;
         loop {
             tokio::time::sleep(INTERVAL).await;
             let this = Arc::clone(&self);
             let began = self.now();
-            self.disk.lock().running_since = Some(began);
+            self.disk.0.lock().running_since = Some(began);
             let mut test = spawn_blocking(move || this.run_disk_test(began));
             loop {
-                if std::mem::replace(&mut last, self.last().lsn) == last {
-                    self.disk.lock().idle_since.get_or_insert(self.now());
+                let last = self.last().lsn;
+                let is_idle = last_seen.replace(last) == Some(last);
+                if is_idle {
+                    self.disk.0.lock().idle_since.get_or_insert(self.now());
                 }
                 if tokio::time::timeout(INTERVAL, &mut test).await.is_ok() {
                     break;
                 }
             }
-            self.disk.lock().idle_since = None;
+            self.disk.0.lock().idle_since = None;
         }
     }
 
@@ -71,7 +88,7 @@ impl Driver {
     fn run_disk_test(&self, began: Duration) {
         let queued = self.now().saturating_sub(began);
         let (result, took) = timed(|| write_atomic(&*self.env.fs, &self.settings.dir, NAME, b""));
-        let mut tests = self.disk.lock();
+        let mut tests = self.disk.0.lock();
         tests.running_since = None;
         match result {
             Ok(()) => tests.times = [tests.times[1], queued + took],

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::batch::Batch;
+use mainstay_engine::clock::Clock;
 use mainstay_engine::log::CutTail;
 use mainstay_engine::record::Kind;
 use mainstay_engine::store::Store;
@@ -16,7 +17,7 @@ use mainstay_tasks::blocking;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::freshness::FreshnessTracker;
+use super::freshness::Freshness;
 use super::{Driver, EPOCHS_MAX, Hello};
 use crate::core::{Core, UnplannedFailover};
 use crate::rule::{DiskId, MEMBERS_MAX};
@@ -27,17 +28,94 @@ pub(super) struct SharedAckState {
     acknowledged: Watermark,
     holds_writes: watch::Sender<bool>,
     /// How old the data of a primary is while it has not applied all acknowledged writes.
-    freshness: Mutex<FreshnessTracker>,
+    freshness: Freshness,
     replicated: Watermark,
     /// The epoch that this node leads or has led last, and the failover that began it.
     failover: Mutex<Option<(Epoch, UnplannedFailover)>>,
     /// The last primary that this node had heard before it led, and the last record on its disk.
     predecessor: Mutex<Option<(DiskId, Lsn)>>,
-    /// The first hello of each member to this node as the primary of an epoch.
-    first_hellos: Mutex<(Epoch, BTreeMap<DiskId, Hello>)>,
+    first_hellos: Mutex<FirstHellos>,
     cut: watch::Sender<Option<CutTail>>,
     /// Whether the end of the local log may have been acknowledged although it is not committed.
     may_be_acknowledged: AtomicBool,
+}
+
+/// The first hello of each member to this node as the primary of `epoch`.
+#[derive(Debug, Default)]
+struct FirstHellos {
+    epoch: Epoch,
+    by_disk: BTreeMap<DiskId, Hello>,
+}
+
+impl SharedAckState {
+    /// Publishes how far the core has acknowledged writes. Runs after every event.
+    pub(super) fn publish_watermarks(&self, core: &Core) {
+        let new = core.acknowledged();
+        set(&self.acknowledged, new.lsn);
+        set(&self.replicated, core.replicated());
+        if *self.holds_writes.borrow() != new.holds_writes {
+            self.holds_writes.send_replace(new.holds_writes);
+        }
+    }
+
+    /// Publishes the acknowledgement state that changes rarely, such as freshness and the last failover.
+    pub(super) fn publish(&self, core: &Core, store: Option<&Arc<Store>>, clock: &dyn Clock) {
+        if core.acknowledges_early() {
+            self.may_be_acknowledged.store(true, Ordering::Relaxed);
+            if let Some(store) = store.filter(|_| core.leads().is_some()) {
+                let proved = core.leadership().proved.min(clock.monotonic());
+                self.freshness.learn(proved, core.acknowledged().lsn, store.applied().get());
+            }
+        }
+        if core.leads().is_some() {
+            *self.predecessor.lock() = core.last_primary();
+        }
+        if let Some(failover) = core.leads().zip(core.failover()) {
+            *self.failover.lock() = Some(failover);
+        }
+    }
+
+    /// On a primary: returns a time up to `latest` before which every acknowledged write is applied, or zero if it knows none.
+    pub(super) fn applied_until(&self, applied: Lsn, latest: Duration) -> Duration {
+        if applied >= self.acknowledged.get() {
+            return latest;
+        }
+        self.freshness.current_at(applied).unwrap_or_default().min(latest)
+    }
+
+    /// Notes where the log of a member ends, before it cuts anything.
+    pub(super) fn note_log_end(&self, hello: &Hello) {
+        let mut hellos = self.first_hellos.lock();
+        if hellos.epoch < hello.epoch || hellos.by_disk.len() > MEMBERS_MAX {
+            *hellos = FirstHellos { epoch: hello.epoch, by_disk: BTreeMap::new() };
+        }
+        hellos.by_disk.entry(hello.from.disk).or_insert_with(|| hello.clone());
+    }
+
+    /// Returns [`Hello::fillers`]. The first commit of an epoch includes its fillers, so there are none after that. If the log
+    /// cannot be read, they count as lost writes.
+    pub(super) async fn uncommitted_fillers(&self, store: &Arc<Store>) -> Vec<Range<Lsn>> {
+        if !self.tail_may_be_acknowledged() || store.tree().applied().epoch == store.log().last().epoch {
+            return Vec::new();
+        }
+        let store = Arc::clone(store);
+        blocking(move || find_fillers(&store)).await.unwrap_or_default()
+    }
+
+    /// Whether records at the end of the local log may have been acknowledged although they are not committed.
+    pub(super) fn tail_may_be_acknowledged(&self) -> bool {
+        self.may_be_acknowledged.load(Ordering::Relaxed)
+    }
+
+    /// Notes that the local log is a part of the primary's. The mode in which it was written no longer matters.
+    pub(super) fn note_log_matches_primary(&self, core: &Core) {
+        self.may_be_acknowledged.store(core.acknowledges_early(), Ordering::Relaxed);
+    }
+
+    /// Reports records that were cut although they may have been acknowledged.
+    pub(super) fn report_lost_tail(&self, tail: CutTail) {
+        self.cut.send_replace(Some(tail));
+    }
 }
 
 impl Driver {
@@ -82,84 +160,13 @@ impl Driver {
     #[must_use]
     pub fn first_hello_of(&self, disk: DiskId, epoch: Epoch) -> Option<Hello> {
         let hellos = self.early_acks.first_hellos.lock();
-        hellos.1.get(&disk).filter(|_| hellos.0 == epoch).cloned()
+        hellos.by_disk.get(&disk).filter(|_| hellos.epoch == epoch).cloned()
     }
 
     /// The newest records that this node has cut although they may have been acknowledged.
     #[must_use]
     pub fn lost_tail(&self) -> watch::Receiver<Option<CutTail>> {
         self.early_acks.cut.subscribe()
-    }
-
-    /// Publishes how far the core has acknowledged writes. Runs after every event.
-    pub(super) fn publish_acknowledged(&self, core: &Core) {
-        let new = core.acknowledged();
-        set(&self.early_acks.acknowledged, new.lsn);
-        set(&self.early_acks.replicated, core.replicated());
-        if self.holds_writes() != new.holds_writes {
-            self.early_acks.holds_writes.send_replace(new.holds_writes);
-        }
-    }
-
-    /// Publishes the acknowledgement state that changes rarely, such as freshness and the last failover.
-    pub(super) fn publish_early_acks(&self, core: &Core) {
-        if core.acknowledges_early() {
-            self.early_acks.may_be_acknowledged.store(true, Ordering::Relaxed);
-            if let Some(store) = self.store().filter(|_| core.leads().is_some()) {
-                let proved = core.leadership().proved.min(self.now());
-                let mut freshness = self.early_acks.freshness.lock();
-                freshness.learn(proved, core.acknowledged().lsn, store.applied().get());
-            }
-        }
-        if core.leads().is_some() {
-            *self.early_acks.predecessor.lock() = core.last_primary();
-        }
-        if let Some(failover) = core.leads().zip(core.failover()) {
-            *self.early_acks.failover.lock() = Some(failover);
-        }
-    }
-
-    /// On a primary: returns a time before which every acknowledged write is applied, or zero if it knows none.
-    pub(super) fn applied_until(&self, applied: Lsn) -> Duration {
-        if applied >= self.acknowledged().get() {
-            return Duration::MAX;
-        }
-        self.early_acks.freshness.lock().current_at(applied).unwrap_or_default()
-    }
-
-    /// Notes where the log of a member ends, before it cuts anything.
-    pub(super) fn note_log_end(&self, hello: &Hello) {
-        let mut hellos = self.early_acks.first_hellos.lock();
-        if hellos.0 < hello.epoch || hellos.1.len() > MEMBERS_MAX {
-            *hellos = (hello.epoch, BTreeMap::new());
-        }
-        hellos.1.entry(hello.from.disk).or_insert_with(|| hello.clone());
-    }
-
-    /// Returns [`Hello::fillers`]. The first commit of an epoch includes its fillers, so there are none after that. If the log
-    /// cannot be read, they count as lost writes.
-    pub(super) async fn uncommitted_fillers(&self, store: &Arc<Store>) -> Vec<Range<Lsn>> {
-        if !self.tail_may_be_acknowledged() || store.tree().applied().epoch == store.log().last().epoch {
-            return Vec::new();
-        }
-        let store = Arc::clone(store);
-        blocking(move || find_fillers(&store)).await.unwrap_or_default()
-    }
-
-    /// Whether records at the end of the local log may have been acknowledged although they are not committed.
-    pub(super) fn tail_may_be_acknowledged(&self) -> bool {
-        self.early_acks.may_be_acknowledged.load(Ordering::Relaxed)
-    }
-
-    /// Notes that the local log is a part of the primary's. The mode in which it was written no longer matters.
-    pub(super) fn note_log_matches_primary(&self) {
-        let inner = self.inner();
-        self.early_acks.may_be_acknowledged.store(inner.core.acknowledges_early(), Ordering::Relaxed);
-    }
-
-    /// Reports records that were cut although they may have been acknowledged.
-    pub(super) fn report_lost_tail(&self, tail: CutTail) {
-        self.early_acks.cut.send_replace(Some(tail));
     }
 }
 

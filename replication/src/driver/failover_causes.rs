@@ -31,16 +31,31 @@ pub enum FailoverCause {
     AskedToTakeOver(NodeId),
 }
 
+/// A cause, with the epoch whose end it explains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EpochEnd {
+    /// The epoch that has ended.
+    pub epoch: Epoch,
+    /// Why it has ended.
+    pub cause: FailoverCause,
+}
+
+/// A long time in which the core took no step.
+#[derive(Clone, Copy, Debug)]
+struct Pause {
+    ended_at: Duration,
+    reason: FailoverCause,
+}
+
 /// Derives failover causes from the state of the core before and after each step.
 #[derive(Debug)]
 pub(super) struct FailoverCauseTracker {
-    found: broadcast::Sender<(Epoch, FailoverCause)>,
+    found: broadcast::Sender<EpochEnd>,
     /// When the core last took a step.
     stepped: Duration,
-    /// The end of the last long time without a step, and its reason.
-    pause: Option<(Duration, FailoverCause)>,
+    pause: Option<Pause>,
     /// The last cause that was reported. Some recur until there is a new primary.
-    last: Option<(Epoch, FailoverCause)>,
+    last: Option<EpochEnd>,
 }
 
 impl FailoverCauseTracker {
@@ -52,12 +67,12 @@ impl FailoverCauseTracker {
     pub(super) fn note_gap(&mut self, core: &Core, now: Duration, reason: fn(Duration) -> FailoverCause) {
         let gap = now.saturating_sub(std::mem::replace(&mut self.stepped, now));
         if gap >= core.timeouts().timeout {
-            self.pause = Some((now, reason(gap)));
+            self.pause = Some(Pause { ended_at: now, reason: reason(gap) });
         }
     }
 
     /// Returns the cause to report if the core is not the primary after this step.
-    pub(super) fn before(&mut self, core: &Core, facts: &LocalFacts, event: &Event) -> Option<(Epoch, FailoverCause)> {
+    pub(super) fn before(&mut self, core: &Core, facts: &LocalFacts, event: &Event) -> Option<EpochEnd> {
         let now = facts.now;
         self.note_gap(core, now, FailoverCause::Paused);
         let primary = || core.follows().map(|(primary, _)| primary.node);
@@ -66,7 +81,7 @@ impl FailoverCauseTracker {
             (Role::Primary(state), _) if state.is_handing_over() => FailoverCause::Returned(core.returns_to()?),
             // After a pause, the disk and the other nodes look silent, too.
             (Role::Primary(_), _) => match self.pause {
-                Some((end, reason)) if now.saturating_sub(end) < STALL => reason,
+                Some(Pause { ended_at, reason }) if now.saturating_sub(ended_at) < STALL => reason,
                 _ if facts.sync_age >= STALL => FailoverCause::DiskStuck(facts.sync_age),
                 _ if core.is_cut_off(now) => FailoverCause::CutOff,
                 _ => return None,
@@ -80,10 +95,10 @@ impl FailoverCauseTracker {
             },
             _ => return None,
         };
-        Some((core.promise().epoch, cause))
+        Some(EpochEnd { epoch: core.promise().epoch, cause })
     }
 
-    pub(super) fn after(&mut self, core: &Core, cause: Option<(Epoch, FailoverCause)>) {
+    pub(super) fn after(&mut self, core: &Core, cause: Option<EpochEnd>) {
         if let Some(found) = cause.filter(|_| !matches!(core.role(), Role::Primary(_)) && cause != self.last) {
             self.last = cause;
             // Nobody listens in tests.
@@ -93,9 +108,9 @@ impl FailoverCauseTracker {
 }
 
 impl Driver {
-    /// Subscribes to the failover causes from now on, each with the epoch whose end it explains.
+    /// Subscribes to the failover causes from now on.
     #[must_use]
-    pub fn failover_causes(&self) -> broadcast::Receiver<(Epoch, FailoverCause)> {
+    pub fn failover_causes(&self) -> broadcast::Receiver<EpochEnd> {
         self.inner().failover_causes.found.subscribe()
     }
 }

@@ -1,7 +1,6 @@
 //! Following a primary: its records go into the local log as they are, and acknowledgements go back.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::store::Store;
@@ -55,7 +54,7 @@ impl Driver {
             end = self.stream_from(store, primary, addr, epoch) => match end {
                 // A shortage of disk space or file handles may end soon, and then the node continues.
                 Err(e) if e.is_shortage() => {
-                    self.set_trouble(Some(Trouble::Shortage(e.to_string())));
+                    self.status.set_trouble(Some(Trouble::Shortage(e.to_string())));
                     StreamEnd::TryAgain
                 }
                 end => end?,
@@ -64,14 +63,15 @@ impl Driver {
             () = self.until_not_accepted(epoch, primary) => return Ok(None),
         };
         if matches!(end, StreamEnd::TryAgain) {
-            // If the process is gone, the election need not wait for the timeout (R16).
+            // A refused connection shows that the machine is up and the process is gone, so the election need not wait for the
+            // timeout (R16).
             if self.transport.is_refused(addr, self.timeouts().read_lease).await {
                 let _ = self.step(Event::PrimaryGone);
             }
             tokio::time::sleep(RETRY).await;
             return Ok(None);
         }
-        self.log_connects.store(false, Ordering::Relaxed);
+        self.incoming.set_log_connects(false);
         // The old data stays in use until the new transfer is complete.
         match self.fetch_transfer(addr).await {
             Ok(transfer) => Ok(Some(transfer)),
@@ -114,7 +114,7 @@ impl Driver {
         let identity = store.identity();
         let last = store.log().last();
         let last_epoch_start = uncommitted_start(store, last.epoch).await.unwrap_or_default();
-        let fillers = self.uncommitted_fillers(store).await;
+        let fillers = self.early_acks.uncommitted_fillers(store).await;
         let hello = Hello {
             protocol: PROTOCOL,
             from: self.inner().core.me(),
@@ -133,13 +133,15 @@ impl Driver {
         let acking = Arc::clone(self).send_acks(Arc::clone(store), epoch, primary, received.subscribe(), acks);
         let _acking = spawn_owned(acking);
         let mut matched = Lsn::ZERO;
-        let mut patience = timeouts.timeout;
+        let mut first_timeout = Some(timeouts.timeout);
         loop {
-            let message = tokio::time::timeout(patience, messages.recv()).await;
-            let Ok(Some(Ok(message))) = message else { return Ok(StreamEnd::TryAgain) };
-            // A large record can take any time on a slow network. The transport ends a connection on which no byte
-            // arrives.
-            patience = Duration::MAX;
+            // Only the first message has a timeout, because a large record can take any time on a slow network. The transport ends
+            // a connection on which no byte arrives.
+            let message = match first_timeout.take() {
+                Some(timeout) => tokio::time::timeout(timeout, messages.recv()).await.ok().flatten(),
+                None => messages.recv().await,
+            };
+            let Some(Ok(message)) = message else { return Ok(StreamEnd::TryAgain) };
             match message {
                 PrimaryMessage::Welcome(welcome) => {
                     match self.on_welcome(store, primary, epoch, last, welcome).await? {
@@ -157,14 +159,14 @@ impl Driver {
                     }
                     self.learn_time_from_old_release(store, primary, sent_at_us);
                     if let Some(time) = current_at {
-                        self.freshness(|f| f.learn(time, commit, store.applied().get()));
+                        self.freshness.learn(time, commit, store.applied().get());
                     }
                     received.send_modify(|r| {
                         *r = ReceiveProgress { last: matched, messages: r.messages + 1 };
                     });
                 }
                 PrimaryMessage::Refusal(why) => {
-                    self.set_trouble(Some(Trouble::RefusedByPrimary(why)));
+                    self.status.set_trouble(Some(Trouble::RefusedByPrimary(why)));
                     return Ok(StreamEnd::TryAgain);
                 }
             }
@@ -182,12 +184,12 @@ impl Driver {
     ) -> Result<std::result::Result<Lsn, StreamEnd>> {
         Ok(match welcome.method {
             CatchUpMethod::Stream(from) => {
-                self.set_trouble(None);
+                self.status.set_trouble(None);
                 self.release_history();
-                self.release_log_for_others();
-                self.note_log_matches_primary();
-                self.log_connects.store(true, Ordering::Relaxed);
-                self.failed_transfers.store(0, Ordering::Relaxed);
+                self.retention.release_for_others();
+                self.early_acks.note_log_matches_primary(&self.inner().core);
+                self.incoming.set_log_connects(true);
+                self.incoming.take_failures();
                 tracing::debug!(primary = primary.node.0, epoch = epoch.0, from = from.0, "following");
                 if welcome.timeline != store.identity().timeline && !planted(Bug::KeepTimeline) {
                     // The primary has compared the logs: this one is a prefix of the new timeline.
@@ -212,7 +214,7 @@ impl Driver {
     ) -> Result<StreamEnd> {
         let this = Arc::clone(self);
         let target = Arc::clone(store);
-        let acknowledged = self.tail_may_be_acknowledged();
+        let acknowledged = self.early_acks.tail_may_be_acknowledged();
         let cut = blocking(move || {
             let Some(_append_lock) = this.lock_log_for(epoch, primary) else { return Ok(None) };
             if target.log().last() == hello_last { target.cut_above(to, acknowledged) } else { Ok(None) }
@@ -226,7 +228,7 @@ impl Driver {
                         "cut records that were never committed; `mainstay cluster lost-writes` shows them"
                     );
                     if acknowledged {
-                        self.report_lost_tail(cut);
+                        self.early_acks.report_lost_tail(cut);
                     }
                 }
                 Ok(StreamEnd::TryAgain)
@@ -253,14 +255,15 @@ impl Driver {
                 Ok(_) if records.is_empty() => matched,
                 Ok(position) => position.lsn,
                 Err(e) if e.is_shortage() || matches!(e, Error::Record(_) | Error::Malformed(_)) => {
-                    self.set_trouble(Some(Trouble::CannotAppend { primary: primary.node, why: e.to_string() }));
+                    self.status.set_trouble(Some(Trouble::CannotAppend { primary: primary.node, why: e.to_string() }));
                     return Ok(None);
                 }
                 Err(e) => return Err(e),
             };
-            // Never beyond the log that is known to be the primary's [I2].
+            // The local log may continue with uncommitted records of an older primary, which the commit LSN must not cover [I2].
             store.commit(if planted(Bug::CommitAllReceived) { last } else { commit.min(last) });
-            // A commit LSN of an older epoch may be lower than what was committed then.
+            // After a transfer, the node can vouch for its log again when it has all that this primary has committed (R4). A commit
+            // LSN of an older epoch does not prove that, because it may be lower than what was committed then.
             if must_catch_up
                 && commit <= last
                 && store.log().position_at(commit).ok().flatten().is_some_and(|p| p.epoch == epoch)
@@ -282,7 +285,10 @@ impl Driver {
 
 /// Returns where an epoch begins in the log, unless this node has applied a part of it. Then every primary has that epoch.
 async fn uncommitted_start(store: &Arc<Store>, epoch: Epoch) -> Option<Lsn> {
-    let store = (store.tree().applied().epoch < epoch).then(|| Arc::clone(store))?;
+    if store.tree().applied().epoch >= epoch {
+        return None;
+    }
+    let store = Arc::clone(store);
     let epochs = blocking(move || store.epochs()).await.ok()?;
     epochs.into_iter().find_map(|(found, start)| (found == epoch).then_some(start))
 }
@@ -303,6 +309,7 @@ impl Driver {
         let mut late_at = Instant::now();
         loop {
             let newest = *received.borrow_and_update();
+            // The primary commits on this acknowledgement, so it names only records that are synced [I3].
             let on_disk = if planted(Bug::AckBeforeSync) { store.appended() } else { store.durable() }.get();
             let durable = on_disk.min(newest.last);
             // Before the first message, it is not known how much of the log is the primary's.

@@ -7,30 +7,48 @@
 use std::time::Duration;
 
 use mainstay_engine::Lsn;
+use parking_lot::Mutex;
 
-/// What a replica can prove about the age of its data. All times are those of its own clock.
+/// What a node can prove about the age of its data. All times are those of its own clock.
 #[derive(Debug, Default)]
-pub(super) struct FreshnessTracker {
+pub(super) struct Freshness(Mutex<Proofs>);
+
+#[derive(Debug, Default)]
+struct Proofs {
     /// All writes that were acknowledged before this time are applied.
     current_at: Option<Duration>,
-    /// The next value of `current_at`, and the LSN that must be applied first.
-    next: Option<(Duration, Lsn)>,
+    next: Option<PendingProof>,
 }
 
-impl FreshnessTracker {
+/// The data is current at `time` as soon as `commit` is applied.
+#[derive(Debug)]
+struct PendingProof {
+    time: Duration,
+    commit: Lsn,
+}
+
+impl Proofs {
+    fn advance(&mut self, applied: Lsn) {
+        if let Some(proof) = self.next.take_if(|proof| proof.commit <= applied) {
+            self.current_at = self.current_at.max(Some(proof.time));
+        }
+    }
+}
+
+impl Freshness {
     /// Notes that `commit` covers all writes that were acknowledged before `time`.
-    pub(super) fn learn(&mut self, time: Duration, commit: Lsn, applied: Lsn) {
-        let _ = self.current_at(applied);
+    pub(super) fn learn(&self, time: Duration, commit: Lsn, applied: Lsn) {
+        let mut proofs = self.0.lock();
+        proofs.advance(applied);
         // Keep an older LSN that is not applied yet. While writes arrive all the time, the newest one never is.
-        self.next.get_or_insert((time, commit));
+        proofs.next.get_or_insert(PendingProof { time, commit });
     }
 
     /// Returns the latest time before which no acknowledged write is missing.
-    pub(super) fn current_at(&mut self, applied: Lsn) -> Option<Duration> {
-        if let Some((time, _)) = self.next.take_if(|(_, commit)| *commit <= applied) {
-            self.current_at = self.current_at.max(Some(time));
-        }
-        self.current_at
+    pub(super) fn current_at(&self, applied: Lsn) -> Option<Duration> {
+        let mut proofs = self.0.lock();
+        proofs.advance(applied);
+        proofs.current_at
     }
 }
 
@@ -41,7 +59,7 @@ mod tests {
     #[test]
     fn data_is_as_fresh_as_the_last_commit_that_was_applied() {
         let at = Duration::from_millis;
-        let mut f = FreshnessTracker::default();
+        let f = Freshness::default();
         assert_eq!(f.current_at(Lsn(100)), None, "nothing is proved before the primary answers");
         f.learn(at(10), Lsn(5), Lsn(4));
         assert_eq!(f.current_at(Lsn(4)), None);

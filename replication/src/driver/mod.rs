@@ -17,12 +17,15 @@ mod fitness;
 mod follow;
 mod freshness;
 mod incoming_tables;
+mod leadership;
 mod lost;
+mod missed_disk;
 mod offer;
 mod outgoing;
 mod planted;
 mod promise_file;
 mod receiver;
+mod replicas;
 mod requests;
 mod retention;
 mod run;
@@ -39,26 +42,24 @@ mod tests;
 mod transport;
 mod trouble;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::store::{Identity, Store};
-use mainstay_engine::{ClusterId, Env, Epoch, Error, Lsn, Options, Position, Result, TimelineId};
-use tokio::sync::watch;
+use mainstay_engine::{ClusterId, Env, Epoch, Error, Options, Position, Result, TimelineId};
 use tokio_util::task::AbortOnDropHandle;
 
 pub use clocks::{ClockDifference, SenderInfo};
 pub use damaged::{give_up_disk, readable_promise};
-pub use failover_causes::FailoverCause;
+pub use failover_causes::{EpochEnd, FailoverCause};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
+pub use replicas::PeerProgress;
 pub use requests::{HAND_OVER_PATIENCE, RequestError};
 pub use run::ExitReason;
 pub use staged_transfer::{install_transfer, kept_data};
-pub use status::{ClusterView, PeerProgress, RoleName, RoleView, SlowPhase};
+pub use status::{ClusterView, RoleName, RoleView, SlowPhase};
 pub use table_source::{OfferError, TableSource, TableState};
 pub use transport::{
     Ack, BaseOffer, CatchUpMethod, CheckpointPart, CheckpointRequest, EPOCHS_MAX, Hello, PROTOCOL, PrimaryMessage,
@@ -66,16 +67,25 @@ pub use transport::{
 };
 pub use trouble::Trouble;
 
-use crate::core::{Core, CoreOptions, LeadershipProof, Promise};
+use crate::core::{Core, CoreOptions, Promise};
 use crate::rule::{DiskId, NodeId};
-use crate::survival::SurvivalFacts;
 use clocks::PeerClocks;
+use disk::DiskProbes;
+use early_ack::SharedAckState;
 use failover_causes::FailoverCauseTracker;
-use freshness::FreshnessTracker;
-use incoming_tables::IncomingTables;
+use fitness::Fitness;
+use freshness::Freshness;
+use leadership::Leadership;
+use missed_disk::MissedDisk;
+use outgoing::TransferMeter;
 use promise_file::PromiseFile;
-use retention::RetentionSlots;
-use ship::ReplicaStreams;
+use receiver::IncomingTransfers;
+use replicas::Replicas;
+use requests::UsedLsns;
+use retention::LogRetention;
+use run::Lifecycle;
+use status::PublishedStatus;
+use step::SyncWait;
 
 /// Subdirectory of the data directory for files that are being sent, uploaded or tested. Each start removes it.
 pub const SCRATCH_DIR: &str = mainstay_engine::directory::SCRATCH_DIR;
@@ -109,9 +119,7 @@ struct DriverState {
     core: Core,
     failover_causes: FailoverCauseTracker,
     file: PromiseFile,
-    durable: Lsn,
-    /// Since when something waits to be synced, without progress.
-    waits_since: Option<Duration>,
+    sync_wait: SyncWait,
     /// The end of the current pause of the ticks.
     quiet_until: Duration,
     /// Streams of replicas outlive [`Driver::run`], but must commit nothing after it: the node then archives its last records.
@@ -120,6 +128,9 @@ struct DriverState {
 
 /// One node's part in replication.
 ///
+/// Only the fields up to `append_lock` are common to the files of the driver. Each of the others is a part that keeps its state
+/// private, in the file that uses it.
+///
 /// Locks are taken in the order of the numbers at their fields, and those of the store last. No other lock is taken while one
 /// without a number is held, or the value of a `watch` channel is borrowed.
 #[derive(Debug)]
@@ -127,59 +138,33 @@ pub struct Driver {
     env: Env,
     settings: DriverSettings,
     transport: Arc<dyn Transport>,
-    /// Lock 3. Held while the effects of an event are carried out, which can include a sync.
-    inner: Mutex<DriverState>,
-    /// Ends a pause of the ticks early.
-    needs_tick: tokio::sync::Notify,
     /// How often the node was started on its disk.
     starts: u64,
-    disk: Mutex<disk::DiskTestState>,
     /// The identity that the data directory had at the start.
     first_identity: Option<Identity>,
-    store: OnceLock<Arc<Store>>,
-    ready: watch::Sender<bool>,
-    role: watch::Sender<RoleView>,
-    leadership: watch::Sender<LeadershipProof>,
-    /// [`Driver::led_until`] at the last change of `leadership`, in microseconds.
-    led_until_us: AtomicU64,
-    early_acks: early_ack::SharedAckState,
-    peers: Mutex<BTreeMap<NodeId, ReplicaStreams>>,
-    /// Lock 4, never held together with `retention`.
-    clocks: Mutex<PeerClocks>,
+    /// Lock 3. Held while the effects of an event are carried out, which can include a sync.
+    inner: Mutex<DriverState>,
     /// Lock 2. Held while records of a primary are checked and appended, and while the end of the log is read for a vote: a vote
     /// covers every record that was accepted before it. Contains the epoch of the newest such vote.
     append_lock: Mutex<Epoch>,
-    /// Lock 4. Dropping a slot takes a lock of the store.
-    retention: Mutex<RetentionSlots>,
-    /// What `status` and acknowledgements say about the cluster. Reading it never waits for the disk.
-    cluster: watch::Sender<Arc<ClusterView>>,
-    /// What the loss of members would cost. It changes with each acknowledgement, so it is not a part of `cluster`.
-    survival: Mutex<Option<SurvivalFacts>>,
+    lifecycle: Lifecycle,
+    status: PublishedStatus,
+    leadership: Leadership,
+    early_acks: SharedAckState,
     /// How old the data is while this node is a replica.
-    freshness: Mutex<FreshnessTracker>,
-    /// Transfers of the primary's data that failed since the last success.
-    failed_transfers: AtomicU32,
-    transfer_meter: outgoing::TransferMeter,
-    /// Whether the last answer of a primary was that it can continue this node's log.
-    log_connects: AtomicBool,
-    /// Lock 1. Held while a transfer of the primary's data is being received.
-    receiving: Arc<tokio::sync::Mutex<IncomingTables>>,
-    slow_phase: Mutex<Option<SlowPhase>>,
-    /// Messages are ignored until the local log is open: a vote without it would hide what it contains.
-    is_open: AtomicBool,
-    /// Whether the data is damaged or cannot be fetched, or the disk is too full for writes.
-    is_unfit: AtomicBool,
-    has_remote_tables: AtomicBool,
-    /// The highest LSN that other timelines are known to have used. A new one begins far above it.
-    used_lsn: AtomicU64,
-    /// The format of the cluster.
-    format: Arc<AtomicU32>,
-    /// Becomes true when the core wants a new, empty log.
-    wants_log: watch::Sender<bool>,
-    /// Address of a node that sent a message for another disk, while this node belonged to no cluster.
-    missed_by: watch::Sender<Option<String>>,
-    /// Whether a replica has asked for the log of another disk. A hello has no address.
-    is_missed: AtomicBool,
+    freshness: Freshness,
+    replicas: Replicas,
+    /// Lock 4. Dropping a slot takes a lock of the store.
+    retention: LogRetention,
+    /// Lock 1 is in here. It is held while a transfer of the primary's data is being received.
+    incoming: IncomingTransfers,
+    transfer_meter: TransferMeter,
+    /// Lock 4, never held together with `retention`.
+    clocks: Mutex<PeerClocks>,
+    disk: DiskProbes,
+    fitness: Fitness,
+    missed: MissedDisk,
+    used_lsns: UsedLsns,
 }
 
 impl Driver {
@@ -197,46 +182,32 @@ impl Driver {
             core,
             failover_causes: FailoverCauseTracker::new(env.clock.monotonic()),
             file,
-            durable: Lsn::ZERO,
-            waits_since: None,
+            sync_wait: SyncWait::default(),
             quiet_until: Duration::ZERO,
             has_stopped: false,
         };
         let driver = Self {
-            first_identity: Identity::read(&env, &settings.dir)?,
-            receiving: Arc::new(IncomingTables::new(&env, &settings.dir).into()),
-            env,
-            transport,
-            inner: Mutex::new(inner),
-            needs_tick: tokio::sync::Notify::new(),
             starts,
-            disk: Mutex::default(),
-            store: OnceLock::new(),
-            ready: watch::Sender::new(false),
-            role: watch::Sender::new(RoleView::default()),
-            leadership: watch::Sender::new(LeadershipProof::default()),
-            led_until_us: AtomicU64::new(0),
-            early_acks: early_ack::SharedAckState::default(),
-            peers: Mutex::default(),
-            clocks: Mutex::default(),
+            first_identity: Identity::read(&env, &settings.dir)?,
+            inner: Mutex::new(inner),
             append_lock: Mutex::default(),
-            retention: Mutex::default(),
-            cluster: watch::Sender::default(),
-            survival: Mutex::default(),
-            freshness: Mutex::default(),
-            transfer_meter: Default::default(),
-            failed_transfers: AtomicU32::new(0),
-            log_connects: AtomicBool::new(false),
-            slow_phase: Mutex::default(),
-            is_open: AtomicBool::new(false),
-            is_unfit: AtomicBool::new(false),
-            has_remote_tables: settings.table_source.as_ref().is_some_and(|s| s.state() != TableState::Local).into(),
-            used_lsn: AtomicU64::new(0),
-            format: Arc::default(),
-            wants_log: watch::Sender::new(false),
-            missed_by: watch::Sender::default(),
-            is_missed: AtomicBool::new(false),
+            lifecycle: Lifecycle::default(),
+            status: PublishedStatus::default(),
+            leadership: Leadership::default(),
+            early_acks: SharedAckState::default(),
+            freshness: Freshness::default(),
+            replicas: Replicas::default(),
+            retention: LogRetention::default(),
+            incoming: IncomingTransfers::new(&env, &settings.dir),
+            transfer_meter: TransferMeter::default(),
+            clocks: Mutex::default(),
+            disk: DiskProbes::default(),
+            fitness: Fitness::new(settings.table_state()),
+            missed: MissedDisk::default(),
+            used_lsns: UsedLsns::default(),
+            env,
             settings,
+            transport,
         };
         driver.publish(&driver.inner());
         Ok(Arc::new(driver))
@@ -245,24 +216,6 @@ impl Driver {
     fn inner(&self) -> MutexGuard<'_, DriverState> {
         // A panic inside the core aborts the release binary; in tests the state is still whole.
         self.inner.lock()
-    }
-
-    /// The store, once the node has data.
-    #[must_use]
-    pub fn store(&self) -> Option<&Arc<Store>> {
-        self.store.get()
-    }
-
-    /// Becomes true when the node has data.
-    #[must_use]
-    pub fn ready(&self) -> watch::Receiver<bool> {
-        self.ready.subscribe()
-    }
-
-    /// What the node is doing to get its data, if anything.
-    #[must_use]
-    pub fn slow_phase(&self) -> Option<SlowPhase> {
-        *self.slow_phase.lock()
     }
 
     /// The ID of this node.

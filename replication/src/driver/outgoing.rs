@@ -16,6 +16,7 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
 
+use super::retention::transfer_slot;
 use super::transport::{CheckpointPart, CheckpointRequest, EPOCHS_MAX};
 use super::{Driver, SCRATCH_DIR, TableState};
 
@@ -83,7 +84,7 @@ impl Driver {
         }
         // This node would read its missing tables in the repository, where the receiver may just have failed to get them. A receiver
         // with data can wait. An empty one cannot, because the first commit may need it.
-        if cluster != ClusterId(0) && self.table_state() != TableState::Local {
+        if cluster != ClusterId(0) && self.settings.table_state() != TableState::Local {
             return Err(format!("node {} has not fetched all of its own tables yet", self.me()));
         }
         let (out, peer) = part_channel();
@@ -96,7 +97,7 @@ impl Driver {
         let name = format!("seed-{:016x}", self.env.rng.next_u64());
         // Before the checkpoint is made, so that the log after it stays for the new node.
         let retained_after = store.applied().get();
-        let slot = self.retain_log_for_transfer(&store, &name, retained_after);
+        let slot = transfer_slot(&store, &name, retained_after);
         let this = Arc::clone(self);
         mainstay_tasks::spawn(async move {
             let dir = store.dir().join(SCRATCH_DIR).join(name);
@@ -108,7 +109,7 @@ impl Driver {
                         retained_after <= position.lsn,
                         "the slot does not retain the log after the checkpoint"
                     );
-                    this.retain_log_after_transfer(*position, slot);
+                    this.retention.retain_after_transfer(*position, slot, this.now());
                 }
                 Err(why) => {
                     tracing::warn!(why, "a checkpoint was not sent completely");

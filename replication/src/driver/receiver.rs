@@ -2,9 +2,9 @@
 //!
 //! The network, the writes and the syncs work at the same time, with a bounded queue between them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::Env;
@@ -12,7 +12,7 @@ use mainstay_engine::directory::REPLACED;
 use mainstay_engine::restore::Builder;
 use mainstay_engine::table::TableFile;
 use mainstay_tasks::blocking;
-use tokio::sync::{OwnedMutexGuard, mpsc};
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
 
 use super::checkpoint::{CheckpointHeader, FetchResult, peer_error};
 use super::incoming_tables::{IncomingTables, SyncRequest, TableDigest, TableWriter};
@@ -62,6 +62,63 @@ struct WrittenChunk {
     syncs: Vec<SyncRequest>,
 }
 
+/// What outlasts one attempt to receive a transfer.
+#[derive(Debug)]
+pub(super) struct IncomingTransfers {
+    /// Locked by the running attempt.
+    tables: Arc<Mutex<IncomingTables>>,
+    /// Number of attempts that have failed since the node last needed no transfer.
+    failures: AtomicU32,
+    /// Whether the last answer of a primary was that it can continue this node's log.
+    log_connects: AtomicBool,
+}
+
+impl IncomingTransfers {
+    pub(super) fn new(env: &Env, data_dir: &Path) -> Self {
+        Self {
+            tables: Arc::new(Mutex::new(IncomingTables::new(env, data_dir))),
+            failures: AtomicU32::new(0),
+            log_connects: AtomicBool::new(false),
+        }
+    }
+
+    /// Counts a failed attempt. Returns the number of earlier ones.
+    pub(super) fn count_failure(&self) -> u32 {
+        self.failures.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.failures.load(Ordering::Relaxed) > 0
+    }
+
+    /// Forgets the failed attempts, and returns their number.
+    pub(super) fn take_failures(&self) -> u32 {
+        self.failures.swap(0, Ordering::Relaxed)
+    }
+
+    pub(super) fn log_connects(&self) -> bool {
+        self.log_connects.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn set_log_connects(&self, connects: bool) {
+        self.log_connects.store(connects, Ordering::Relaxed);
+    }
+}
+
+impl Driver {
+    /// Removes the tables of an interrupted transfer once they are not needed, unless another transfer is running.
+    pub(super) async fn discard_incoming(&self) {
+        let Ok(tables) = Arc::clone(&self.incoming.tables).try_lock_owned() else { return };
+        if !tables.may_exist() {
+            return;
+        }
+        self.settings.set_transferred_bytes(0);
+        if let Err(e) = blocking(move || tables.discard()).await {
+            tracing::debug!(error = %e, "cannot remove the tables of an interrupted transfer");
+        }
+    }
+}
+
 /// One attempt to receive a transfer. The next attempt can begin only when the last thread has dropped this one.
 pub(super) struct TransferReceiver {
     pub(super) driver: Arc<Driver>,
@@ -70,14 +127,14 @@ pub(super) struct TransferReceiver {
 
 impl Drop for TransferReceiver {
     fn drop(&mut self) {
-        *self.driver.slow_phase.lock() = None;
+        self.driver.status.set_slow_phase(None);
     }
 }
 
 impl TransferReceiver {
     /// Begins an attempt. Waits for an earlier one that was given up, because its threads may still be writing.
     pub(super) async fn begin(driver: &Arc<Driver>) -> Arc<Self> {
-        let tables = Arc::clone(&driver.receiving).lock_owned().await;
+        let tables = Arc::clone(&driver.incoming.tables).lock_owned().await;
         Arc::new(Self { driver: Arc::clone(driver), tables })
     }
 
@@ -86,7 +143,7 @@ impl TransferReceiver {
         let this = Arc::clone(self);
         let unverified = blocking(move || this.tables.prepare()).await?;
         for (done, &id) in unverified.iter().enumerate() {
-            *self.driver.slow_phase.lock() = Some(SlowPhase::Verifying { done, total: unverified.len() });
+            self.driver.status.set_slow_phase(Some(SlowPhase::Verifying { done, total: unverified.len() }));
             let this = Arc::clone(self);
             blocking(move || this.tables.verify(id)).await?;
         }
@@ -127,7 +184,7 @@ impl TransferReceiver {
         let Driver { env, settings, .. } = &*self.driver;
         let needed = missing_bytes.saturating_add(settings.options.segment_bytes);
         // A file system that does not say is taken to have enough space.
-        if let Some(free) = self.driver.space_for_transfer()
+        if let Some(free) = settings.space_for_transfer(env)
             && free < needed
         {
             let needed = needed >> 20;
@@ -154,18 +211,18 @@ impl TransferReceiver {
             );
         }
         // This attempt can take hours, and may end like the last one.
-        let trouble = self.driver.role.borrow().trouble.clone();
+        let trouble = self.driver.status.role().trouble.clone();
         if let Some(Trouble::TransferFailed(why)) = &trouble {
             self.driver.replace_trouble(trouble.as_ref(), Some(&Trouble::TransferRepeated(why.clone())));
         }
-        *self.driver.slow_phase.lock() = Some(SlowPhase::Transfer { done, total });
-        self.driver.set_transferred_bytes(done);
+        self.driver.status.set_slow_phase(Some(SlowPhase::Transfer { done, total }));
+        self.driver.settings.set_transferred_bytes(done);
     }
 
     /// Receives, writes and syncs the tables, all three at the same time. After an error, the complete tables stay.
     pub(super) async fn receive(self: &Arc<Self>, mut parts: CheckpointParts) -> FetchResult<()> {
         // A large sync would delay those of the log, for which commits may wait.
-        let backlog = if self.driver.log_connects.load(Ordering::Relaxed) { 1 } else { SYNC_BACKLOG };
+        let backlog = if self.driver.incoming.log_connects() { 1 } else { SYNC_BACKLOG };
         let (to_sync, mut unsynced) = mpsc::channel(backlog);
         let writing = async move {
             let mut table = None;
@@ -223,9 +280,8 @@ impl TransferReceiver {
                 }
                 (CheckpointPart::Data(data), Some(mut writer)) => {
                     requests.extend(writer.write(&data)?);
-                    if let Some(SlowPhase::Transfer { done, .. }) = &mut *self.driver.slow_phase.lock() {
-                        *done += data.len() as u64;
-                        self.driver.set_transferred_bytes(*done);
+                    if let Some(done) = self.driver.status.add_transferred(data.len() as u64) {
+                        self.driver.settings.set_transferred_bytes(done);
                     }
                     if writer.left() > 0 {
                         Some(writer)

@@ -1,7 +1,7 @@
 //! An operator's requests: another configuration, a switchover, and a forced promotion.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::Lsn;
@@ -26,6 +26,16 @@ pub enum RequestError {
     /// It may still be done.
     #[error("{0}")]
     Unknown(&'static str),
+}
+
+/// The LSNs that other timelines are known to have used, from forced promotions. A new timeline begins far above them.
+#[derive(Debug, Default)]
+pub(super) struct UsedLsns(AtomicU64);
+
+impl UsedLsns {
+    pub(super) fn highest(&self) -> Lsn {
+        Lsn(self.0.load(Ordering::Relaxed))
+    }
 }
 
 impl Driver {
@@ -98,10 +108,10 @@ impl Driver {
     /// # Errors
     /// Why that did not happen, or that the outcome is not known.
     pub async fn switch_over(self: &Arc<Self>, to: Option<NodeId>) -> Result<NodeId, RequestError> {
-        let epoch = self.role.borrow().epoch;
-        let mut cluster = self.cluster.subscribe();
+        let epoch = self.status.role().epoch;
+        let mut cluster = self.status.watch_cluster();
         self.hand_over(to, HAND_OVER_PATIENCE).await?;
-        // A primary commits together with its first confirmation (R9).
+        // A primary commits nothing until a configuration of its epoch is confirmed (R9), so that confirmation ends the switchover.
         let successor = |view: &ClusterView| {
             let rule = &view.configuration.as_ref().filter(|c| c.confirmed && c.id.epoch > epoch)?.rule;
             Some(rule.member(rule.primary)?.node)
@@ -153,7 +163,7 @@ impl Driver {
     /// # Errors
     /// Why it cannot lead, or that the outcome is not known.
     pub async fn force(self: &Arc<Self>, force: ForcedPromotion, used: Lsn) -> Result<(), RequestError> {
-        self.used_lsn.fetch_max(used.0, Ordering::Relaxed);
+        self.used_lsns.0.fetch_max(used.0, Ordering::Relaxed);
         let timeouts = self.timeouts();
         let mut role = self.role();
         let end = tokio::time::Instant::now() + 2 * timeouts.timeout;

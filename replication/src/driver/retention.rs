@@ -11,6 +11,7 @@ use std::time::Duration;
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::Store;
 use mainstay_engine::{Lsn, Position};
+use parking_lot::Mutex;
 
 use super::Driver;
 use crate::configuration::Configuration;
@@ -22,47 +23,91 @@ const TRANSFER_GRACE: Duration = Duration::from_secs(120);
 /// delete its old ones.
 const GRACE_BYTES_PER_SECOND: u64 = 1 << 30;
 
-/// The slots with which the driver retains log for replicas, transfers and lost writes.
+/// Retains log for replicas, transfers and lost writes.
 #[derive(Debug, Default)]
-pub(super) struct RetentionSlots {
+pub(super) struct LogRetention(Mutex<Slots>);
+
+#[derive(Debug, Default)]
+struct Slots {
     /// The log that each replica still needs, connected or not.
     replicas: BTreeMap<DiskId, Arc<Slot>>,
-    /// The transfers that were sent completely, with the time at which they expire. The receiver is known only when it says
-    /// hello with the position of its transfer.
-    transfers: Vec<(Position, Slot, Duration)>,
+    transfers: Vec<SentTransfer>,
     /// Keeps the log after a start until it is known to be part of the cluster's history. If it is not, the records that
     /// only this node has are saved from it.
     history: Option<Slot>,
 }
 
-impl Driver {
+/// A transfer that was sent completely. Its receiver is known only when it says hello with this position.
+#[derive(Debug)]
+struct SentTransfer {
+    position: Position,
+    slot: Slot,
+    expires_at: Duration,
+}
+
+impl LogRetention {
     /// Keeps the whole log until [`Driver::release_history`].
     pub(super) fn retain_history(&self, store: &Store) {
         let slot = store.log().slot("history", store.log().oldest().prev());
-        let earlier = self.retention.lock().history.replace(slot);
+        let earlier = self.0.lock().history.replace(slot);
         debug_assert!(earlier.is_none(), "the node has opened a second store");
-    }
-
-    /// Declares that the log is part of the cluster's history, so that none of it must be saved as lost writes. The driver
-    /// finds that out when it leads or follows. A standby does neither, and has its whole log from the archive.
-    pub fn release_history(&self) {
-        self.retention.lock().history = None;
     }
 
     /// Keeps the log from `from` on for a replica, also while it is away. The slot takes over the allowance of the replica's
     /// transfer, or of its last stream.
-    pub(super) fn retain_log_for(&self, store: &Store, disk: DiskId, from: Lsn, transfer: Option<&Slot>) -> Arc<Slot> {
-        let replicas = &mut self.retention.lock().replicas;
+    pub(super) fn retain_for_replica(
+        &self,
+        store: &Store,
+        disk: DiskId,
+        from: Lsn,
+        transfer: Option<&Slot>,
+    ) -> Arc<Slot> {
+        let replicas = &mut self.0.lock().replicas;
         let allowance = transfer.or(replicas.get(&disk).map(Arc::as_ref)).map_or(0, Slot::allowance);
         let slot = Arc::new(store.log().slot_with_allowance(&format!("replica-{disk}"), from.prev(), allowance));
         replicas.insert(disk, Arc::clone(&slot));
         slot
     }
 
-    /// Keeps the log after `at` while this node sends or receives a transfer.
-    pub(super) fn retain_log_for_transfer(&self, store: &Store, name: &str, at: Lsn) -> Slot {
-        let tree = store.tree().stats();
-        store.log().slot_with_allowance(name, at, tree.table_bytes() + tree.memtable_bytes)
+    /// Keeps `slot` for the node that has received a transfer at `position`.
+    pub(super) fn retain_after_transfer(&self, position: Position, slot: Slot, now: Duration) {
+        let grace = TRANSFER_GRACE + Duration::from_secs(slot.allowance() / GRACE_BYTES_PER_SECOND);
+        self.0.lock().transfers.push(SentTransfer { position, slot, expires_at: now + grace });
+    }
+
+    /// Returns the slot of a transfer at `position`, for a replica whose log ends there.
+    pub(super) fn claim_transfer(&self, position: Position) -> Option<Slot> {
+        let transfers = &mut self.0.lock().transfers;
+        let found = transfers.iter().position(|transfer| transfer.position == position)?;
+        Some(transfers.remove(found).slot)
+    }
+
+    /// Releases the log for other nodes, because they get it from another primary.
+    pub(super) fn release_for_others(&self) {
+        let mut slots = self.0.lock();
+        slots.replicas.clear();
+        slots.transfers.clear();
+    }
+
+    /// Releases the log for disks that are not members, and for transfers whose receiver has not returned.
+    pub(super) fn release_unneeded(&self, configuration: Option<&Configuration>, now: Duration) {
+        let mut slots = self.0.lock();
+        slots.replicas.retain(|disk, _| configuration.is_some_and(|c| c.all_members().any(|m| m.disk == *disk)));
+        slots.transfers.retain(|transfer| now < transfer.expires_at);
+    }
+}
+
+/// Returns a slot that keeps the log after `at` while this node sends or receives a transfer.
+pub(super) fn transfer_slot(store: &Store, name: &str, at: Lsn) -> Slot {
+    let tree = store.tree().stats();
+    store.log().slot_with_allowance(name, at, tree.table_bytes() + tree.memtable_bytes)
+}
+
+impl Driver {
+    /// Declares that the log is part of the cluster's history, so that none of it must be saved as lost writes. The driver
+    /// finds that out when it leads or follows. A standby does neither, and has its whole log from the archive.
+    pub fn release_history(&self) {
+        self.retention.0.lock().history = None;
     }
 
     /// Explains to the operator why this node has not kept the log that was written during a transfer.
@@ -74,33 +119,5 @@ impl Driver {
             }
         };
         format!("clients wrote more during the transfer than node {} retains; {advice}", self.me())
-    }
-
-    /// Keeps `slot` for the node that has received a transfer at `position`.
-    pub(super) fn retain_log_after_transfer(&self, position: Position, slot: Slot) {
-        let grace = TRANSFER_GRACE + Duration::from_secs(slot.allowance() / GRACE_BYTES_PER_SECOND);
-        self.retention.lock().transfers.push((position, slot, self.now() + grace));
-    }
-
-    /// Returns the slot of a transfer at `position`, for a replica whose log ends there.
-    pub(super) fn claim_transfer(&self, position: Position) -> Option<Slot> {
-        let transfers = &mut self.retention.lock().transfers;
-        let found = transfers.iter().position(|(at, ..)| *at == position)?;
-        Some(transfers.remove(found).1)
-    }
-
-    /// Releases the log for other nodes, because they get it from another primary.
-    pub(super) fn release_log_for_others(&self) {
-        let mut retention = self.retention.lock();
-        retention.replicas.clear();
-        retention.transfers.clear();
-    }
-
-    /// Releases the log for disks that are not members, and for transfers whose receiver has not returned.
-    pub(super) fn release_unneeded_log(&self, configuration: Option<&Configuration>) {
-        let now = self.now();
-        let mut retention = self.retention.lock();
-        retention.replicas.retain(|disk, _| configuration.is_some_and(|c| c.all_members().any(|m| m.disk == *disk)));
-        retention.transfers.retain(|(.., until)| now < *until);
     }
 }

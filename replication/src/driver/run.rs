@@ -1,17 +1,18 @@
 //! The loop of a node: it opens or receives the data, lets time pass for the core, and follows the primary.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::{Error, Lsn, Result};
 use mainstay_tasks::{blocking, periodic};
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::checkpoint::ReceivedTransfer;
 use super::fitness::until_damaged;
-use super::{Driver, DriverState, SCRATCH_DIR, Trouble, spawn_owned};
+use super::{Driver, DriverState, SCRATCH_DIR, SlowPhase, Trouble, spawn_owned};
 use crate::core::{ChangeRefusal, Event, Timeouts};
 use crate::rule::Part;
 
@@ -28,7 +29,49 @@ pub enum ExitReason {
     RestartToOpenTransfer,
 }
 
+/// The store of the node, and the signals between the loop and the other tasks.
+#[derive(Debug, Default)]
+pub(super) struct Lifecycle {
+    store: OnceLock<Arc<Store>>,
+    /// Becomes true when `store` is set, and the role is published.
+    ready: watch::Sender<bool>,
+    is_open: AtomicBool,
+    /// Becomes true when the core wants a new, empty log.
+    wants_log: watch::Sender<bool>,
+    /// Ends a pause of the ticks early.
+    needs_tick: Notify,
+}
+
+impl Lifecycle {
+    /// Whether the core gets the messages of other nodes. It gets none until the local log is open: a vote without the log would
+    /// hide what it contains.
+    pub(super) fn is_open(&self) -> bool {
+        self.is_open.load(Ordering::Acquire)
+    }
+
+    fn set_open(&self, is_open: bool) {
+        self.is_open.store(is_open, Ordering::Release);
+    }
+
+    /// Lets the loop create an empty store.
+    pub(super) fn request_log(&self) {
+        self.wants_log.send_replace(true);
+    }
+}
+
 impl Driver {
+    /// The store, once the node has data.
+    #[must_use]
+    pub fn store(&self) -> Option<&Arc<Store>> {
+        self.lifecycle.store.get()
+    }
+
+    /// Becomes true when the node has data.
+    #[must_use]
+    pub fn ready(&self) -> watch::Receiver<bool> {
+        self.lifecycle.ready.subscribe()
+    }
+
     /// Takes part in replication until `stop` is canceled.
     ///
     /// # Errors
@@ -38,7 +81,7 @@ impl Driver {
             ended = self.main_loop() => ended,
             () = stop.cancelled() => Ok(ExitReason::Stopped),
         };
-        self.is_open.store(false, Ordering::Release);
+        self.lifecycle.set_open(false);
         self.inner().has_stopped = true;
         if let Some(store) = self.store() {
             // Requests that wait here learn that no answer will come.
@@ -50,7 +93,7 @@ impl Driver {
 
     async fn main_loop(self: &Arc<Self>) -> Result<ExitReason> {
         let this = Arc::clone(self);
-        let there = blocking(move || {
+        let identity = blocking(move || {
             let mut inner = this.inner();
             if inner.file.directory != this.settings.directory {
                 // Only now: the caller may have found out that this is a clone after all.
@@ -59,18 +102,17 @@ impl Driver {
             }
             Identity::read(&this.env, &this.settings.dir)
         });
-        let there = there.await?;
-        if there.is_some() {
+        if identity.await?.is_some() {
             self.open_store(Self::open_existing).await?;
         } else {
             self.recall_commit();
         }
-        self.is_open.store(true, Ordering::Release);
+        self.lifecycle.set_open(true);
         let _ticks = spawn_owned(Arc::clone(self).tick());
         let _testing = spawn_owned(Arc::clone(self).test_disk());
         let _remembering = spawn_owned(Arc::clone(self).remember_commits());
         let mut role = self.role();
-        let mut wants_log = self.wants_log.subscribe();
+        let mut wants_log = self.lifecycle.wants_log.subscribe();
         let mut watcher = None;
         loop {
             role.mark_unchanged();
@@ -85,17 +127,18 @@ impl Driver {
             match (self.store().cloned(), follows) {
                 (None, _) if *wants_log.borrow_and_update() => self.open_store(Self::create_new).await?,
                 (Some(store), Some((primary, addr))) => {
+                    // When either branch has a transfer, the stream has ended or is dropped, so the node acknowledges nothing more.
                     let transfer = tokio::select! {
                         transfer = self.follow(&store, primary, &addr) => transfer?,
                         transfer = self.replace_if_needed(&store, &addr) => Some(transfer?),
                     };
                     if let Some(transfer) = transfer {
                         // A vote would name the end of a log that is about to be replaced.
-                        self.is_open.store(false, Ordering::Release);
+                        self.lifecycle.set_open(false);
                         let Err(e) = transfer.complete().await else { return Ok(ExitReason::RestartToOpenTransfer) };
                         // The node must follow again at once, so it does not pause.
                         self.note_failed_transfer(e)?;
-                        self.is_open.store(true, Ordering::Release);
+                        self.lifecycle.set_open(true);
                     }
                 }
                 (None, Some((_, addr))) if !is_witness => {
@@ -120,7 +163,7 @@ impl Driver {
         loop {
             if let Err(ChangeRefusal(why)) = self.step(Event::Tick) {
                 reported = Some(Trouble::CannotJoinOrLead(why));
-                self.set_trouble(reported.clone());
+                self.status.set_trouble(reported.clone());
             } else if let Some(trouble) = reported.take_if(|_| self.inner().core.primary_is_alive()) {
                 self.replace_trouble(Some(&trouble), None);
             }
@@ -135,20 +178,21 @@ impl Driver {
             inner.quiet_until = inner.core.quiet_until();
             inner.quiet_until
         };
-        let _ = tokio::time::timeout(until.saturating_sub(self.now()).max(TICK), self.needs_tick.notified()).await;
+        let _ = tokio::time::timeout(until.saturating_sub(self.now()).max(TICK), self.lifecycle.needs_tick.notified())
+            .await;
     }
 
     /// Wakes the tick loop if the core now needs a tick earlier.
     pub(super) fn resume_ticks(&self, inner: &mut DriverState) {
         if inner.core.quiet_until() < inner.quiet_until {
             inner.quiet_until = Duration::ZERO;
-            self.needs_tick.notify_one();
+            self.lifecycle.needs_tick.notify_one();
         }
     }
 
     /// Gives the node its data: opened, created, or received.
     async fn open_store(self: &Arc<Self>, open: impl FnOnce(&Self) -> Result<Store> + Send + 'static) -> Result<()> {
-        *self.slow_phase.lock() = Some(super::SlowPhase::Opening);
+        self.status.set_slow_phase(Some(SlowPhase::Opening));
         let this = Arc::clone(self);
         let store = blocking(move || {
             let store = open(&this)?;
@@ -174,22 +218,22 @@ impl Driver {
             Ok::<_, Error>(Arc::new(store))
         })
         .await?;
-        self.retain_history(&store);
+        self.retention.retain_history(&store);
         self.pass_time_to(&store);
-        let _ = self.store.set(store);
-        *self.slow_phase.lock() = None;
+        let _ = self.lifecycle.store.set(store);
+        self.status.set_slow_phase(None);
         self.recall_commit();
-        self.set_trouble(None);
+        self.status.set_trouble(None);
         self.publish(&self.inner());
-        self.ready.send_replace(true);
+        self.lifecycle.ready.send_replace(true);
         Ok(())
     }
 
     /// Gives an empty node its data, unless it must start again to read them. Failures of the primary are left to the next attempt.
     async fn fetch_first_data(self: &Arc<Self>, addr: &str) -> Result<Option<ExitReason>> {
-        if self.failed_transfers.load(Ordering::Relaxed) == 0 {
+        if !self.incoming.has_failed() {
             // The reason why this node could not join is over, and the transfer may take long.
-            self.set_trouble(None);
+            self.status.set_trouble(None);
         }
         let transfer = match self.fetch_first_transfer(addr).await {
             Ok(transfer) => transfer,

@@ -6,7 +6,6 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::log::Slot;
@@ -20,11 +19,9 @@ use tokio::time::{Instant, Sleep};
 
 use super::Driver;
 use super::planted::{Bug, planted};
-use super::status::PeerProgress;
 use super::transport::{Ack, CatchUpMethod, Hello, PROTOCOL, PrimaryMessage, Welcome};
 use crate::core::{Event, Timeouts};
 use crate::lineage::{LogComparison, LogFacts, compare};
-use crate::rule::NodeId;
 
 /// Maximum size of the records in one message, in bytes.
 const MESSAGE_BYTES: usize = 1 << 20;
@@ -33,13 +30,25 @@ const WINDOW: usize = 8;
 /// How long a new commit LSN waits for records that could carry it to the replica.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
 
-/// The streams that a replica has opened, and what the newest one says about it.
-#[derive(Debug, Default)]
-pub(super) struct ReplicaStreams {
-    opened: u64,
-    /// While the replica catches up after a transfer of the data: where the log ended when it returned with the transfer.
-    catches_up_to: Option<Lsn>,
-    pub(super) progress: PeerProgress,
+/// Why a hello gets no welcome.
+enum Unwelcome {
+    /// This node does not lead the replica's epoch yet, or no longer, or the replica was replaced. The replica tries again.
+    NotItsPrimary,
+    /// The reason is for the operator.
+    Refused(String),
+}
+
+/// The answer to a hello, and the store whose log it refers to.
+struct AcceptedHello {
+    store: Arc<Store>,
+    welcome: Welcome,
+}
+
+/// Where the stream of a replica begins.
+struct StreamStart {
+    from: Lsn,
+    /// Retains the log that the replica has not acknowledged.
+    slot: Arc<Slot>,
 }
 
 struct StoreLog<'a> {
@@ -92,32 +101,28 @@ impl Driver {
         let this = Arc::clone(self);
         mainstay_tasks::spawn(async move {
             match this.answer_hello(&hello).await {
-                Ok((store, welcome)) => {
-                    let slot = this.note_welcome(&store, &hello, welcome.method);
+                Ok(AcceptedHello { store, welcome }) => {
+                    let start = this.note_welcome(&store, &hello, welcome.method);
                     if tx.send(PrimaryMessage::Welcome(welcome)).await.is_ok()
-                        && let Some((from, slot)) = slot
+                        && let Some(start) = start
                     {
-                        this.serve_stream(&store, &hello, (from, slot), acks, &tx).await;
+                        this.serve_stream(&store, &hello, start, acks, &tx).await;
                     }
                 }
-                Err(Some(why)) => {
+                Err(Unwelcome::Refused(why)) => {
                     let _ = tx.send(PrimaryMessage::Refusal(why)).await;
                 }
-                // This node does not lead yet, or no longer, or the replica was replaced. It tries again.
-                Err(None) => {}
+                Err(Unwelcome::NotItsPrimary) => {}
             }
         });
         rx
     }
 
-    /// Compares the logs. Returns the reason for a refusal, or `None` if this node is not the replica's primary.
-    async fn answer_hello(
-        self: &Arc<Self>,
-        hello: &Hello,
-    ) -> std::result::Result<(Arc<Store>, Welcome), Option<String>> {
+    /// Compares the replica's log with the local one.
+    async fn answer_hello(self: &Arc<Self>, hello: &Hello) -> std::result::Result<AcceptedHello, Unwelcome> {
         let me = self.me();
         if hello.protocol != PROTOCOL {
-            return Err(Some(format!(
+            return Err(Unwelcome::Refused(format!(
                 "node {me} uses version {PROTOCOL} of the peer protocol, node {} version {}; install the same release on \
                  both",
                 hello.from.node, hello.protocol
@@ -129,14 +134,16 @@ impl Driver {
             let member = core.rule().and_then(|rule| rule.by_node(hello.from.node));
             (core.me().disk, core.leads(), member.is_some_and(|m| m.disk != hello.from.disk))
         };
-        self.is_missed.fetch_or(hello.to != disk, Ordering::Relaxed);
+        if hello.to != disk {
+            self.missed.note_hello();
+        }
         let Some(store) = self.store().filter(|_| hello.to == disk && leads == Some(hello.epoch) && !is_replaced)
         else {
-            return Err(None);
+            return Err(Unwelcome::NotItsPrimary);
         };
         let own = store.identity();
         if hello.cluster != own.cluster {
-            return Err(Some(format!(
+            return Err(Unwelcome::Refused(format!(
                 "the data of node {} belongs to cluster {}, not to {}; start it with an empty data directory",
                 hello.from.node, hello.cluster, own.cluster
             )));
@@ -145,80 +152,53 @@ impl Driver {
         let this = Arc::clone(self);
         let said = hello.clone();
         let decided = blocking(move || {
-            this.note_log_end(&said);
+            this.early_acks.note_log_end(&said);
             compare_with(&own_store, &said)
         });
         let has_other_history = hello.timeline != own.timeline;
-        let method = match decided.await.map_err(|e| Some(e.to_string()))? {
+        let method = match decided.await.map_err(|e| Unwelcome::Refused(e.to_string()))? {
             LogComparison::Stream { from } => CatchUpMethod::Stream(from),
             LogComparison::Truncate { to } if !has_other_history => CatchUpMethod::Truncate(to),
             LogComparison::Diverged | LogComparison::Checkpoint | LogComparison::Truncate { .. } => {
                 CatchUpMethod::Checkpoint
             }
         };
-        Ok((Arc::clone(store), Welcome { cluster: own.cluster, timeline: own.timeline, method }))
+        let welcome = Welcome { cluster: own.cluster, timeline: own.timeline, method };
+        Ok(AcceptedHello { store: Arc::clone(store), welcome })
     }
 
-    /// Notes what a replica must do next. If it gets a stream, returns the first LSN of that, and the slot that retains it.
-    fn note_welcome(&self, store: &Store, hello: &Hello, method: CatchUpMethod) -> Option<(Lsn, Arc<Slot>)> {
+    /// Notes what a replica must do next. Returns the start of its stream, if it gets one.
+    fn note_welcome(&self, store: &Store, hello: &Hello, method: CatchUpMethod) -> Option<StreamStart> {
         // This retains the log until the replica has a slot of its own.
-        let transfer = self.claim_transfer(hello.last);
+        let transfer = self.retention.claim_transfer(hello.last);
         let oldest = store.log().oldest();
-        let end = store.appended().get();
-        {
-            let mut peers = self.peers.lock();
-            let streams = peers.entry(hello.from.node).or_default();
-            if transfer.is_some() {
-                streams.catches_up_to = Some(end);
-            }
-            let is_log_gone = matches!(method, CatchUpMethod::Checkpoint) && hello.last.lsn.next() < oldest;
-            if is_log_gone && streams.catches_up_to.take().is_some() {
-                streams.progress.needs_another_transfer = true;
-                tracing::warn!(
-                    node = hello.from.node.0,
-                    why = self.why_log_is_gone(),
-                    "a replica must fetch all data again"
-                );
-            }
+        let catches_up_to = transfer.is_some().then(|| store.appended().get());
+        let is_log_gone = matches!(method, CatchUpMethod::Checkpoint) && hello.last.lsn.next() < oldest;
+        if self.replicas.note_hello(hello.from.node, catches_up_to, is_log_gone) {
+            tracing::warn!(
+                node = hello.from.node.0,
+                why = self.why_log_is_gone(),
+                "a replica must fetch all data again"
+            );
         }
         let CatchUpMethod::Stream(from) = method else { return None };
-        Some((from, self.retain_log_for(store, hello.from.disk, from, transfer.as_ref())))
-    }
-
-    /// Notes that a replica has opened a stream. Returns the number of the stream. The replica's own count of its
-    /// starts would not do, because a rollback of its disk lowers it.
-    fn stream_opened(&self, node: NodeId) -> u64 {
-        let mut peers = self.peers.lock();
-        let streams = peers.entry(node).or_default();
-        streams.opened += 1;
-        // The replica may have replaced what it had on disk earlier.
-        streams.progress.connected = true;
-        streams.progress.durable = Lsn::ZERO;
-        streams.opened
-    }
-
-    /// Changes what is known about a replica, unless it has opened a newer stream. After a cut, the old stream can end long
-    /// after the new one has begun.
-    fn note_progress(&self, node: NodeId, stream: u64, change: impl FnOnce(&mut ReplicaStreams)) {
-        let mut peers = self.peers.lock();
-        if let Some(streams) = peers.get_mut(&node).filter(|s| s.opened == stream) {
-            change(streams);
-        }
+        let slot = self.retention.retain_for_replica(store, hello.from.disk, from, transfer.as_ref());
+        Some(StreamStart { from, slot })
     }
 
     async fn serve_stream(
         self: &Arc<Self>,
         store: &Arc<Store>,
         hello: &Hello,
-        (from, slot): (Lsn, Arc<Slot>),
+        StreamStart { from, slot }: StreamStart,
         acks: mpsc::Receiver<Ack>,
         tx: &mpsc::Sender<PrimaryMessage>,
     ) {
         let replica = hello.from;
         let epoch = hello.epoch;
-        let stream = self.stream_opened(replica.node);
+        let stream = self.replicas.open_stream(replica.node);
         tracing::debug!(node = replica.node.0, from = from.0, "replica connected");
-        // What it had on disk beyond that may have been replaced.
+        // The core must forget earlier acknowledgements beyond this LSN, because the replica may have replaced those records.
         let _ = self.step(Event::Connected { disk: replica.disk, stream, last: from.prev() });
         let newest_ack = NewestAck::default();
         let why = tokio::select! {
@@ -230,7 +210,7 @@ impl Driver {
             () = tx.closed() => "the stream is over".to_owned(),
         };
         tracing::debug!(node = replica.node.0, why, "replica disconnected");
-        self.note_progress(replica.node, stream, |s| s.progress.connected = false);
+        self.replicas.close_stream(replica.node, stream);
     }
 
     async fn receive_acks(
@@ -247,10 +227,10 @@ impl Driver {
         let mut has_allowance = slot.allowance() > 0;
         while let Some(ack) = acks.recv().await {
             // If a late hello has replaced this stream, its acknowledgements no longer count, and the replica opens another one.
-            if ack.epoch != epoch || self.peers.lock().get(&replica.node).is_none_or(|s| s.opened != stream) {
+            if ack.epoch != epoch || !self.replicas.is_newest_stream(replica.node, stream) {
                 return;
             }
-            newest.set(self.now(), ack.time, self.acknowledged().get());
+            newest.set(AckTimes { arrived: self.now(), sent: ack.time, acknowledged: self.acknowledged().get() });
             let durable = if planted(Bug::CommitBeyondReplica) { self.last().lsn } else { ack.durable };
             let _ = self.step(Event::Ack { disk: replica.disk, stream, epoch, durable });
             slot.advance(ack.durable);
@@ -259,13 +239,7 @@ impl Driver {
                 slot.set_allowance(0);
                 has_allowance = false;
             }
-            self.note_progress(replica.node, stream, |streams| {
-                streams.catches_up_to.take_if(|end| ack.durable >= *end);
-                let p = &mut streams.progress;
-                p.needs_another_transfer &= streams.catches_up_to.is_some();
-                p.durable = p.durable.max(ack.durable);
-                p.applied = p.applied.max(ack.applied);
-            });
+            self.replicas.note_ack(replica.node, stream, &ack);
         }
     }
 
@@ -278,90 +252,112 @@ impl Driver {
         newest_ack: &NewestAck,
     ) -> Result<()> {
         let mut reader = store.log().reader(from)?;
-        let mut sent = from.prev();
-        let mut sent_commit = Lsn::ZERO;
+        let mut sent = Sent { last: from.prev(), commit: Lsn::ZERO };
         let mut older_ack = None;
         let mut quiet = pin!(tokio::time::sleep(COMMIT_DELAY));
         loop {
-            if self.role.borrow().epoch != epoch {
+            if self.status.role().epoch != epoch {
                 return Ok(());
             }
             let head = store.appended().get();
             let mut records = Vec::new();
-            if head > sent {
+            if head > sent.last {
                 // `block_in_place` wakes another thread, which takes longer than copying recent records.
                 let chunk = match reader.is_in_memory() {
                     true => reader.next(head, MESSAGE_BYTES),
                     false => block_in_place(|| reader.next(head, MESSAGE_BYTES)),
                 };
                 if let Some(chunk) = chunk? {
-                    sent = chunk.last;
+                    sent.last = chunk.last;
                     records = chunk.bytes;
                 }
             }
             let newest_ack = newest_ack.get();
             let commit = store.committed().get();
-            sent_commit = sent_commit.max(commit);
+            sent.commit = sent.commit.max(commit);
             let sent_at_us = self.env.clock.wall().0;
             // The commit LSN is current if no other node could lead when the acknowledgement arrived.
-            let is_current = |arrived| commit >= self.role.borrow().epoch_start && self.is_fresh(arrived);
+            let is_current = |arrived| commit >= self.status.role().epoch_start && self.is_fresh(arrived);
             // Without a read lease, only the next heartbeat proves that. Under load, there is a newer acknowledgement by then.
-            let proved =
-                [newest_ack, older_ack].into_iter().flatten().find(|(at, _, lsn)| commit >= *lsn && is_current(*at));
+            let proved = [newest_ack, older_ack]
+                .into_iter()
+                .flatten()
+                .find(|ack| commit >= ack.acknowledged && is_current(ack.arrived));
             older_ack = older_ack.filter(|_| proved.is_none()).or(newest_ack);
-            let current_at = proved.map(|(_, time, _)| time);
-            // Once more: the log and the commit LSN may be those of a newer primary by now [I2].
-            if self.role.borrow().epoch != epoch {
+            let current_at = proved.map(|ack| ack.sent);
+            // The log and the commit LSN may be those of a newer primary by now. With that commit LSN, the replica could apply
+            // records of this epoch that were never committed [I2].
+            if self.status.role().epoch != epoch {
                 return Ok(());
             }
             if tx.send(PrimaryMessage::Append { records, commit, sent_at_us, current_at }).await.is_err() {
                 return Ok(());
             }
-            let news = until_message_due((store.appended(), sent), (store.committed(), sent_commit), quiet.as_mut());
+            let news = until_message_due(store.appended(), store.committed(), sent, quiet.as_mut());
             news.await.map_err(|Closed| Error::Stopped("the store has stopped".into()))?;
         }
     }
 }
 
-/// When the newest acknowledgement of a replica arrived, the replica's time in it, and how far writes were
-/// acknowledged before their commit by then.
+/// What the primary notes about an acknowledgement, to tell the replica how fresh its data is (see `freshness`).
+#[derive(Clone, Copy)]
+struct AckTimes {
+    /// When the acknowledgement arrived, by the primary's clock.
+    arrived: Duration,
+    /// [`Ack::time`], by the replica's clock.
+    sent: Duration,
+    /// How far writes were acknowledged before their commit when it arrived.
+    acknowledged: Lsn,
+}
+
+/// The newest acknowledgement of a replica.
 #[derive(Default)]
-struct NewestAck(Mutex<Option<(Duration, Duration, Lsn)>>);
+struct NewestAck(Mutex<Option<AckTimes>>);
 
 impl NewestAck {
-    fn set(&self, arrived: Duration, time: Duration, acknowledged: Lsn) {
-        *self.0.lock() = Some((arrived, time, acknowledged));
+    fn set(&self, ack: AckTimes) {
+        *self.0.lock() = Some(ack);
     }
 
-    fn get(&self) -> Option<(Duration, Duration, Lsn)> {
+    fn get(&self) -> Option<AckTimes> {
         *self.0.lock()
     }
 }
 
-/// Waits until the next message is due. Each watermark comes with the value last sent to the replica.
+/// How far the messages to a replica have come.
+#[derive(Clone, Copy)]
+struct Sent {
+    /// The last record.
+    last: Lsn,
+    /// The highest commit LSN.
+    commit: Lsn,
+}
+
+/// Waits until the next message is due.
 ///
 /// Records go at once. A commit waits for records that could carry it, but only briefly, for fresh reads on the replica. While
 /// records follow each other, this waits for nothing else, and `quiet` only moves, which takes no lock.
 async fn until_message_due(
-    (appended, sent): (&Watermark, Lsn),
-    (committed, sent_commit): (&Watermark, Lsn),
+    appended: &Watermark,
+    committed: &Watermark,
+    sent: Sent,
     mut quiet: Pin<&mut Sleep>,
 ) -> std::result::Result<(), Closed> {
     let idle = 2 * Timeouts::SITE.heartbeat;
-    let expects_commit = sent_commit < sent;
+    let expects_commit = sent.commit < sent.last;
     quiet.as_mut().reset(Instant::now() + if expects_commit { COMMIT_DELAY } else { idle });
     let without_records = async {
         quiet.await;
         if expects_commit {
             tokio::select! {
-                Ok(_) = committed.reached(sent_commit.next()) => {}
+                Ok(_) = committed.reached(sent.commit.next()) => {}
                 () = tokio::time::sleep(idle - COMMIT_DELAY) => {}
             }
         }
     };
     tokio::select! {
         biased;
-        at = appended.reached(sent.next()) => at.map(drop),
+        at = appended.reached(sent.last.next()) => at.map(drop),
         () = without_records => Ok(()),
     }
 }
@@ -377,6 +373,7 @@ mod tests {
         {
             let appended = Watermark::new(Lsn(7));
             let committed = Watermark::new(Lsn(6));
+            let sent = Sent { last: Lsn(7), commit: Lsn(6) };
             let began = Instant::now();
             let mut quiet = pin!(tokio::time::sleep(Duration::ZERO));
             let raise = async {
@@ -389,7 +386,7 @@ mod tests {
                 std::future::pending().await
             };
             tokio::select! {
-                news = until_message_due((&appended, Lsn(7)), (&committed, Lsn(6)), quiet.as_mut()) => news.unwrap(),
+                news = until_message_due(&appended, &committed, sent, quiet.as_mut()) => news.unwrap(),
                 () = raise => {}
             }
             assert_eq!(began.elapsed(), ms(due), "a record: {is_record}, after {after} ms");

@@ -1,18 +1,16 @@
 //! What a node is and knows, for clients, `status` and the metrics. Reading it never waits for the disk.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::{Epoch, Lsn};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::freshness::FreshnessTracker;
-use super::planted::{Bug, planted};
 use super::{Driver, DriverState, Trouble};
 use crate::configuration::Configuration;
-use crate::core::{Role, Timeouts};
+use crate::core::{Core, Role, Timeouts};
 use crate::rule::{CommitRule, NodeId, Part};
 use crate::survival::SurvivalFacts;
 
@@ -106,87 +104,53 @@ pub struct ClusterView {
     pub has_live_primary: bool,
 }
 
-/// What the primary knows about one replica.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PeerProgress {
-    /// Whether its stream is up.
-    pub connected: bool,
-    /// The last LSN on the replica's disk.
-    pub durable: Lsn,
-    /// The last LSN that is visible on the replica.
-    pub applied: Lsn,
-    /// The log after its last transfer of the data was released before it had caught up, so it must fetch again. This repeats
-    /// until more log is retained, the transfer is faster, or clients write less.
-    pub needs_another_transfer: bool,
+/// What other tasks can read about this node without the core's lock, which is held during syncs.
+#[derive(Debug, Default)]
+pub(super) struct PublishedStatus {
+    role: watch::Sender<RoleView>,
+    /// What `status` and acknowledgements say about the cluster.
+    cluster: watch::Sender<Arc<ClusterView>>,
+    /// What the loss of members would cost. It changes with each acknowledgement, so it is not a part of `cluster`.
+    survival: Mutex<Option<SurvivalFacts>>,
+    /// The format of the cluster.
+    format: Arc<AtomicU32>,
+    slow_phase: Mutex<Option<SlowPhase>>,
 }
 
-impl Driver {
-    /// The node's role, as it changes.
-    #[must_use]
-    pub fn role(&self) -> watch::Receiver<RoleView> {
-        self.role.subscribe()
+impl PublishedStatus {
+    pub(super) fn role(&self) -> watch::Ref<'_, RoleView> {
+        self.role.borrow()
     }
 
-    /// What this node knows about its cluster.
-    #[must_use]
-    pub fn cluster(&self) -> Arc<ClusterView> {
-        Arc::clone(&self.cluster.borrow())
+    pub(super) fn watch_cluster(&self) -> watch::Receiver<Arc<ClusterView>> {
+        self.cluster.subscribe()
     }
 
-    /// On a primary: what the loss of members would cost now.
-    #[must_use]
-    pub fn survival(&self) -> Option<SurvivalFacts> {
-        self.survival.lock().clone()
+    pub(super) fn set_slow_phase(&self, phase: Option<SlowPhase>) {
+        *self.slow_phase.lock() = phase;
     }
 
-    /// The format of the cluster. It rises before any other part of the node learns of a new one.
-    #[must_use]
-    pub fn format(&self) -> Arc<AtomicU32> {
-        Arc::clone(&self.format)
+    /// Counts bytes that have arrived. Returns the new sum, if a transfer is running.
+    pub(super) fn add_transferred(&self, bytes: u64) -> Option<u64> {
+        let Some(SlowPhase::Transfer { done, .. }) = &mut *self.slow_phase.lock() else { return None };
+        *done += bytes;
+        Some(*done)
     }
 
-    pub(super) fn timeouts(&self) -> Timeouts {
-        Timeouts::of(self.cluster.borrow().configuration.as_ref())
+    pub(super) fn set_trouble(&self, trouble: Option<Trouble>) {
+        self.role.send_if_modified(|view| {
+            if view.trouble == trouble {
+                return false;
+            }
+            if let Some(trouble) = &trouble {
+                tracing::debug!(?trouble, "trouble");
+            }
+            view.trouble = trouble;
+            true
+        });
     }
 
-    /// Address of a node that expects another disk at the address of this one. This node belongs to no cluster yet, so its
-    /// data is gone.
-    #[must_use]
-    pub fn missed_by(&self) -> Option<String> {
-        self.missed_by.borrow().clone()
-    }
-
-    /// If a replica still takes this node for its primary, waits until [`Driver::missed_by`] names a node. Such a replica sends its
-    /// address only after its timeout.
-    pub async fn until_missed_by_is_known(&self) {
-        if self.is_missed.load(Ordering::Relaxed) {
-            let mut missed_by = self.missed_by.subscribe();
-            let _ = tokio::time::timeout(2 * Timeouts::WORLD.timeout, missed_by.wait_for(Option::is_some)).await;
-        }
-    }
-
-    /// What a primary knows about its replicas.
-    #[must_use]
-    pub fn peers(&self) -> BTreeMap<NodeId, PeerProgress> {
-        let peers = self.peers.lock();
-        peers.iter().map(|(node, streams)| (*node, streams.progress.clone())).collect()
-    }
-
-    pub(super) fn publish_leadership(&self, inner: &DriverState) {
-        let leadership = inner.core.leadership();
-        if *self.leadership.borrow() != leadership {
-            self.led_until_us.store(u64::try_from(self.led_until().as_micros()).unwrap_or(0), Ordering::Relaxed);
-            self.leadership.send_replace(leadership);
-        }
-    }
-
-    /// Publishes the role and how long it is certain, where they changed.
-    pub(super) fn publish(&self, inner: &DriverState) {
-        let core = &inner.core;
-        if let Some(store) = self.store() {
-            store.set_full_replica(core.needed_full_replica().map(|node| node.0));
-        }
-        self.release_unneeded_log(core.configuration());
+    fn publish_cluster(&self, core: &Core) {
         self.format.store(core.configuration().map_or(0, |c| c.format), Ordering::Release);
         let stored = core.configuration().map(Configuration::stored);
         *self.survival.lock() = core.survival();
@@ -217,8 +181,66 @@ impl Driver {
             });
             true
         });
-        self.publish_leadership(inner);
-        self.publish_early_acks(core);
+    }
+}
+
+impl Driver {
+    /// What the node is doing to get its data, if anything.
+    #[must_use]
+    pub fn slow_phase(&self) -> Option<SlowPhase> {
+        *self.status.slow_phase.lock()
+    }
+
+    /// Replaces or ends `old`, which the caller has reported before. Any other trouble takes precedence, and stays.
+    pub fn replace_trouble(&self, old: Option<&Trouble>, new: Option<&Trouble>) {
+        self.status.role.send_if_modified(|view| {
+            let current = view.trouble.as_ref();
+            let changes = current != new && (current.is_none() || current == old);
+            if changes {
+                view.trouble = new.cloned();
+            }
+            changes
+        });
+    }
+
+    /// The node's role, as it changes.
+    #[must_use]
+    pub fn role(&self) -> watch::Receiver<RoleView> {
+        self.status.role.subscribe()
+    }
+
+    /// What this node knows about its cluster.
+    #[must_use]
+    pub fn cluster(&self) -> Arc<ClusterView> {
+        Arc::clone(&self.status.cluster.borrow())
+    }
+
+    /// On a primary: what the loss of members would cost now.
+    #[must_use]
+    pub fn survival(&self) -> Option<SurvivalFacts> {
+        self.status.survival.lock().clone()
+    }
+
+    /// The format of the cluster. It rises before any other part of the node learns of a new one.
+    #[must_use]
+    pub fn format(&self) -> Arc<AtomicU32> {
+        Arc::clone(&self.status.format)
+    }
+
+    pub(super) fn timeouts(&self) -> Timeouts {
+        Timeouts::of(self.status.cluster.borrow().configuration.as_ref())
+    }
+
+    /// Publishes the role and how long it is certain, where they changed.
+    pub(super) fn publish(&self, inner: &DriverState) {
+        let core = &inner.core;
+        if let Some(store) = self.store() {
+            store.set_full_replica(core.needed_full_replica().map(|node| node.0));
+        }
+        self.retention.release_unneeded(core.configuration(), self.now());
+        self.status.publish_cluster(core);
+        self.leadership.publish(core, &*self.env.clock);
+        self.early_acks.publish(core, self.store(), &*self.env.clock);
         let (role, epoch_start, is_handing_over) = match core.role() {
             Role::Primary(state) if state.epoch_start() > Lsn::ZERO => {
                 (RoleName::Primary, state.epoch_start(), state.is_handing_over())
@@ -240,7 +262,7 @@ impl Driver {
             RoleName::Witness => core.myself().is_some() && primary.is_some(),
             _ => false,
         };
-        self.role.send_if_modified(|view| {
+        self.status.role.send_if_modified(|view| {
             let trouble = view.trouble.clone().filter(|_| !is_well);
             let new = RoleView { role, epoch, epoch_start, primary, primary_client_addr, is_handing_over, trouble };
             let changed = new != *view;
@@ -250,81 +272,5 @@ impl Driver {
             *view = new;
             changed
         });
-    }
-
-    /// A moment that [`Driver::is_fresh`] refers to.
-    #[must_use]
-    pub fn now(&self) -> Duration {
-        self.env.clock.monotonic()
-    }
-
-    /// Whether no other primary can have existed when a read arrived at `arrived` (R21).
-    #[must_use]
-    pub fn is_fresh(&self, arrived: Duration) -> bool {
-        let leadership = *self.leadership.borrow();
-        leadership.proved >= arrived || self.has_read_lease(leadership.read_lease_until)
-    }
-
-    /// Whether this node is a primary that can answer reads, and enough nodes have answered a heartbeat that is younger than
-    /// `age`. Read leases do not count.
-    #[must_use]
-    pub fn was_followed_within(&self, age: Duration) -> bool {
-        let proved = self.leadership.borrow().proved;
-        !proved.is_zero() && self.now().saturating_sub(proved) < age && self.data_age().is_some()
-    }
-
-    /// The last monotonic time at which this node is known to have been the only primary of its timeline. Zero if it never was.
-    #[must_use]
-    pub fn led_until(&self) -> Duration {
-        let leadership = *self.leadership.borrow();
-        let earlier = Duration::from_micros(self.led_until_us.load(Ordering::Relaxed));
-        leadership.proved.max(leadership.read_lease_until).min(self.now()).max(earlier)
-    }
-
-    /// Whether the other nodes still keep their promise not to vote, which ends at `until`.
-    fn has_read_lease(&self, until: Duration) -> bool {
-        self.settings.read_leases && (self.env.clock.monotonic() < until || planted(Bug::EndlessReadLease))
-    }
-
-    /// Waits until [`Driver::is_fresh`] holds. With read leases that is at once; without them it takes one round of messages.
-    pub async fn until_fresh(&self, arrived: Duration) {
-        let mut leadership = self.leadership.subscribe();
-        while !self.is_fresh(arrived) {
-            if leadership.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
-    }
-
-    /// Returns an upper bound for the age of the applied data: no write is missing that was acknowledged before. `None` if
-    /// this node cannot prove any bound.
-    #[must_use]
-    pub fn data_age(&self) -> Option<Duration> {
-        let applied = self.store()?.applied().get();
-        let now = self.now();
-        let (is_primary, epoch_start) = {
-            let role = self.role.borrow();
-            (role.role == RoleName::Primary, role.epoch_start)
-        };
-        if is_primary {
-            // Before the first record of its epoch, a primary does not know what its predecessor committed.
-            let leadership = *self.leadership.borrow();
-            let until = if self.has_read_lease(leadership.read_lease_until) { now } else { leadership.proved };
-            let until = until.min(self.applied_until(applied));
-            return (applied >= epoch_start && !until.is_zero()).then(|| now.saturating_sub(until));
-        }
-        self.freshness(|f| f.current_at(applied)).map(|at| now.saturating_sub(at))
-    }
-
-    /// Returns the last time for which this node can prove that it followed a working primary. All writes that were
-    /// acknowledged before are applied.
-    #[must_use]
-    pub fn followed_until(&self) -> Option<Duration> {
-        let applied = self.store()?.applied().get();
-        self.freshness(|f| f.current_at(applied))
-    }
-
-    pub(super) fn freshness<T>(&self, f: impl FnOnce(&mut FreshnessTracker) -> T) -> T {
-        f(&mut self.freshness.lock())
     }
 }

@@ -5,7 +5,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mainstay_engine::limits::first_lsn_of_timeline;
@@ -18,25 +17,47 @@ use super::{Driver, DriverState, FailoverCause, SenderInfo, Trouble};
 use crate::core::{ChangeRefusal, Core, Effect, Envelope, Event, LocalFacts, LogEnd, Promise};
 use crate::rule::DiskId;
 
+/// Measures how long the log has waited for its disk without progress.
+#[derive(Debug, Default)]
+pub(super) struct SyncWait {
+    durable: Lsn,
+    /// Since when records have waited while `durable` has not changed.
+    since: Option<Duration>,
+}
+
+impl SyncWait {
+    /// Notes that a log which ends at `last` is synced up to `durable`. Returns how long it has waited.
+    fn observe(&mut self, durable: Lsn, last: Lsn, now: Duration) -> Duration {
+        if durable >= last {
+            self.since = None;
+        } else if durable != self.durable || self.since.is_none() {
+            self.since = Some(now);
+        }
+        self.durable = durable;
+        self.since.map_or(Duration::ZERO, |since| now.saturating_sub(since))
+    }
+}
+
 impl Driver {
     /// Passes a message from another node to the core, and compares the sender's clock with the local one.
     pub fn receive(self: &Arc<Self>, envelope: Envelope, sender: SenderInfo) {
         if self.cluster().configuration.is_none() && envelope.to.is_some_and(|to| to != self.inner().core.me().disk) {
-            self.missed_by.send_replace(Some(envelope.from_addr.clone()));
+            self.missed.note_message(&envelope.from_addr);
         }
-        if !self.is_open.load(Ordering::Acquire) {
+        if !self.lifecycle.is_open() {
             return;
         }
         self.compare_clocks(envelope.from, sender);
         let event = Event::Received { envelope: Box::new(envelope), max_format: sender.max_format };
         if let Err(ChangeRefusal(why)) = self.step(event) {
-            self.set_trouble(Some(Trouble::CannotJoinOrLead(why)));
+            self.status.set_trouble(Some(Trouble::CannotJoinOrLead(why)));
         }
     }
 
     /// Gives the core an event and carries out its effects. Blocks on the disk when a promise changes. Returns why a request
     /// was refused.
     pub(super) fn step(self: &Arc<Self>, event: Event) -> std::result::Result<(), ChangeRefusal> {
+        // These events come with every write. They skip publishing the status, unless they change the promise.
         let is_frequent = matches!(event, Event::Ack { .. } | Event::Durable(_));
         let mut refused = Ok(());
         let mut is_quiet = true;
@@ -53,8 +74,8 @@ impl Driver {
             let effects = core.step(facts, event);
             failover_causes.after(core, cause);
             if !is_frequent {
-                // Before another node is asked to take over.
-                self.publish_leadership(&inner);
+                // Reads must stop relying on the read leases before an effect asks another node to take over (R25).
+                self.leadership.publish(&inner.core, &*self.env.clock);
             }
             let saves = effects.iter().any(|effect| matches!(effect, Effect::Save(_)));
             for effect in effects {
@@ -67,7 +88,7 @@ impl Driver {
                             break;
                         }
                     }
-                    Effect::CreateLog => _ = self.wants_log.send_replace(true),
+                    Effect::CreateLog => self.lifecycle.request_log(),
                     Effect::Send { addr, envelope } => self.transport.send(&addr, envelope, self.sender_info()),
                     Effect::SyncLog { epoch } => {
                         let this = Arc::clone(self);
@@ -97,7 +118,7 @@ impl Driver {
             }
         }
         debug_assert_eq!(inner.core.promise().epoch, inner.file.promise.epoch, "a vote is not stored [I5]");
-        self.publish_acknowledged(&inner.core);
+        self.early_acks.publish_watermarks(&inner.core);
         if !is_frequent || !is_quiet {
             self.publish(&inner);
             self.resume_ticks(&mut inner);
@@ -125,7 +146,7 @@ impl Driver {
         inner.failover_causes.note_gap(&inner.core, self.now(), FailoverCause::DiskStuck);
         written.inspect_err(|e| {
             if !e.is_shortage() {
-                // The file may have either content after this [I3].
+                // The file may have either content after this, so the node no longer knows what it has promised [I3].
                 (self.env.fatal)(&format!("cannot store a vote: {e}"));
             }
             inner.file.promise = stored;
@@ -133,30 +154,30 @@ impl Driver {
         })
     }
 
-    pub(super) fn facts(&self, inner: &mut DriverState) -> LocalFacts {
+    /// Collects what the core must know about this node for its next step.
+    fn facts(&self, inner: &mut DriverState) -> LocalFacts {
         let now = self.env.clock.monotonic();
-        let age = |since: Option<Duration>| since.map_or(Duration::ZERO, |since| now.saturating_sub(since));
-        let disk = *self.disk.lock();
-        let sync_age = age(disk.idle_since);
+        let disk = self.disk.state();
+        let sync_age = disk.idle_sync_age(now);
         let sync_time = disk.sync_time(now);
         let Some(store) = self.store() else { return LocalFacts { now, sync_age, sync_time, ..LocalFacts::default() } };
         let (last, log_bytes) = store.log().last_with_bytes();
-        let durable = store.durable().get();
-        if durable >= last.lsn {
-            inner.waits_since = None;
-        } else if durable != inner.durable || inner.waits_since.is_none() {
-            inner.waits_since = Some(now);
+        let log_sync_age = inner.sync_wait.observe(store.durable().get(), last.lsn, now);
+        LocalFacts {
+            now,
+            last: LogEnd { epoch: last.epoch, lsn: last.lsn },
+            log_bytes,
+            has_data: true,
+            sync_age: sync_age.max(log_sync_age),
+            sync_time,
+            is_unfit: self.fitness.is_unfit(),
+            is_full: store.is_disk_full(),
+            has_remote_tables: self.fitness.has_remote_tables(),
         }
-        inner.durable = durable;
-        let sync_age = sync_age.max(age(inner.waits_since));
-        let last = LogEnd { epoch: last.epoch, lsn: last.lsn };
-        let is_unfit = self.is_unfit.load(Ordering::Relaxed);
-        let is_full = store.is_disk_full();
-        let has_remote_tables = self.has_remote_tables.load(Ordering::Relaxed);
-        LocalFacts { now, last, log_bytes, has_data: true, sync_age, sync_time, is_unfit, is_full, has_remote_tables }
     }
 
-    /// Makes everything durable that the log contains, for a vote.
+    /// Makes everything durable that the log contains, for a vote. The candidate relies on the end that the vote names, so that end
+    /// must survive a crash, and the old primary must not add to it (R1).
     pub(super) fn sync_log(self: &Arc<Self>, epoch: Epoch) {
         let last = {
             let mut voted = self.append_lock();
@@ -185,7 +206,7 @@ impl Driver {
             let timeline = if is_new { old.timeline } else { TimelineId(self.env.rng.next_u64()) };
             let parent = if is_new { TimelineId(0) } else { old.timeline };
             let start = TimelineStart { cluster: old.cluster, timeline, parent, fork: last.lsn };
-            let used = Lsn(self.used_lsn.load(Ordering::Relaxed));
+            let used = self.used_lsns.highest();
             let lsn = if is_new { Lsn(1) } else { first_lsn_of_timeline(last.lsn, used) };
             store.append_timeline_start(epoch, start, lsn)?;
             if !is_new {
@@ -199,7 +220,7 @@ impl Driver {
         }
         // Any member may need the whole log, until it says what it lacks.
         for disk in members {
-            let _ = self.retain_log_for(store, *disk, store.log().oldest(), None);
+            let _ = self.retention.retain_for_replica(store, *disk, store.log().oldest(), None);
         }
         self.release_history();
         tracing::debug!(epoch = epoch.0, start = start.0, lossy, "became primary");

@@ -7,11 +7,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use mainstay_engine::Env;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::store::Store;
 use mainstay_engine::table::TableFile;
 
-use super::Driver;
+use super::DriverSettings;
 use super::transport::BaseOffer;
 use crate::rule::DiskId;
 
@@ -80,23 +81,23 @@ pub trait TableSource: Send + Sync + fmt::Debug + 'static {
     fn decline(&self, offer: BaseOffer, disk: DiskId, why: &OfferError);
 }
 
-impl Driver {
+impl DriverSettings {
     pub(super) fn table_state(&self) -> TableState {
-        self.settings.table_source.as_ref().map_or(TableState::Local, |source| source.state())
+        self.table_source.as_ref().map_or(TableState::Local, |source| source.state())
     }
 
     /// Returns the disk space that a transfer may use, if it is known. A download that makes progress keeps what it needs. Blocks.
-    pub(super) fn space_for_transfer(&self) -> Option<u64> {
-        let dir = &self.settings.dir;
-        match &self.settings.table_source {
+    pub(super) fn space_for_transfer(&self, env: &Env) -> Option<u64> {
+        let dir = &self.dir;
+        match &self.table_source {
             Some(source) if source.state() == TableState::Stalled => source.free_bytes_with_reserved(dir),
-            _ => self.env.fs.free_bytes(dir).ok(),
+            _ => env.fs.free_bytes(dir).ok(),
         }
     }
 
     /// Records how much of the disk the tables of a transfer take.
     pub(super) fn set_transferred_bytes(&self, bytes: u64) {
-        if let Some(source) = &self.settings.table_source {
+        if let Some(source) = &self.table_source {
             source.set_transferred_bytes(bytes);
         }
     }

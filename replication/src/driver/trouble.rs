@@ -3,7 +3,6 @@
 //! The role of a node names one trouble at a time. The latest one is the most useful, because each comes from an attempt that
 //! is repeated: the attempt that gets further has overcome the earlier trouble.
 
-use super::Driver;
 use crate::rule::NodeId;
 
 /// Why a node cannot do its part in replication. The texts are the causes, for people.
@@ -43,32 +42,5 @@ impl Trouble {
             | Self::TransferFailed(why)
             | Self::TransferRepeated(why) => why,
         }
-    }
-}
-
-impl Driver {
-    /// Replaces or ends `old`, which the caller has reported before. Any other trouble takes precedence, and stays.
-    pub fn replace_trouble(&self, old: Option<&Trouble>, new: Option<&Trouble>) {
-        self.role.send_if_modified(|view| {
-            let current = view.trouble.as_ref();
-            let changes = current != new && (current.is_none() || current == old);
-            if changes {
-                view.trouble = new.cloned();
-            }
-            changes
-        });
-    }
-
-    pub(super) fn set_trouble(&self, trouble: Option<Trouble>) {
-        self.role.send_if_modified(|view| {
-            if view.trouble == trouble {
-                return false;
-            }
-            if let Some(trouble) = &trouble {
-                tracing::debug!(?trouble, "trouble");
-            }
-            view.trouble = trouble;
-            true
-        });
     }
 }

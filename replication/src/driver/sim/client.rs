@@ -48,7 +48,7 @@ impl World {
     /// Writes to every node that takes itself for the primary, without waiting for the outcomes.
     pub(super) async fn load(self: Arc<Self>, longest_gap: Duration) {
         loop {
-            let leads = |n: &u64| self.driver(*n).is_some_and(|driver| driver.role.borrow().role == RoleName::Primary);
+            let leads = |n: &u64| self.driver(*n).is_some_and(|driver| driver.status.role().role == RoleName::Primary);
             self.nodes().filter(leads).for_each(|n| drop(self.write(n)));
             sim::delay(if sim::chance(50) { ms(2) } else { longest_gap }).await;
         }

@@ -98,7 +98,7 @@ pub(super) fn some_node(w: &World) -> u64 {
 async fn target(w: &World) -> u64 {
     let is_changing = |driver: Arc<Driver>| {
         let is_pending = driver.cluster().configuration.as_ref().is_some_and(|c| !c.confirmed);
-        is_pending || driver.slow_phase().is_some() || driver.role.borrow().role == RoleName::Candidate
+        is_pending || driver.slow_phase().is_some() || driver.status.role().role == RoleName::Candidate
     };
     for _ in 0..one_of(&[0, 1000]) {
         sleep(ms(3)).await;

@@ -67,7 +67,7 @@ impl Ledger {
     pub(super) fn observe(&mut self, driver: &Driver, fs: &SimFs) {
         let Some(store) = driver.store() else { return };
         let leads =
-            Some(driver.role.borrow()).filter(|r| r.role == RoleName::Primary).map(|r| (r.epoch, r.epoch_start));
+            Some(driver.status.role()).filter(|r| r.role == RoleName::Primary).map(|r| (r.epoch, r.epoch_start));
         let durable = self.durable.entry((driver.inner().core.me().disk, store.log().last().epoch)).or_default();
         *durable = store.durable().get().max(*durable);
         self.check_kept(driver, store);

@@ -298,7 +298,7 @@ fn an_outage_of_the_repository_causes_no_hand_over_and_leaves_no_trouble() {
         }
         assert_eq!((w.settle().await, epoch(&w), w.ledger.lock().seen.transfers), (primary, before, 0));
         for n in w.nodes() {
-            assert_eq!(w.driver(n).unwrap().role.borrow().trouble, None);
+            assert_eq!(w.driver(n).unwrap().status.role().trouble, None);
             assert!(!w.fs(n).exists(&Path::new(DIR).join("incoming")).unwrap());
         }
         assert!(w.repository.lock().transferred.values().all(|bytes| *bytes == 0));

@@ -272,7 +272,7 @@ fn a_repaired_replica_keeps_the_writes_of_its_transfer_and_replaces_the_primary(
 fn a_replica_that_no_longer_has_the_log_of_its_transfer_keeps_its_data_and_fetches_again() {
     play(async {
         let (w, [_, damaged, behind]) = write_during_a_repair(4 << 10, 200).await;
-        let trouble = w.until("a failed transfer", || w.driver(damaged)?.role.borrow().trouble.clone()).await;
+        let trouble = w.until("a failed transfer", || w.driver(damaged)?.status.role().trouble.clone()).await;
         assert!(trouble.why().contains("raise storage.retained_log_bytes"), "{trouble:?}");
         until_restart(&w, damaged).await;
         w.start(behind);
@@ -368,12 +368,12 @@ fn a_node_that_has_run_without_its_disk_rejoins_with_it_as_it_advises() {
         w.kill(late);
         w.machine(late).fs = disk;
         w.start(late);
-        let advice = w.until("advice", || w.driver(late)?.role.borrow().trouble.clone()).await;
+        let advice = w.until("advice", || w.driver(late)?.status.role().trouble.clone()).await;
         assert!(advice.why().contains("another data directory") && advice.why().contains("--rejoin"), "{advice:?}");
         w.kill(late);
         w.machine(late).settings.core_options.rejoin = true;
         w.start(late);
-        let trouble = || w.driver(late)?.role.borrow().trouble.clone();
+        let trouble = || w.driver(late)?.status.role().trouble.clone();
         let before = w.ledger.lock().end().lsn;
         assert!(w.until("a refusal", trouble).await.why().contains("wait 10 s"));
         w.writes(5).await;

@@ -164,7 +164,7 @@ fn a_transfer_whose_log_is_gone_ends_early_and_says_why() {
         let learner = begin_transfer(&w).await;
         w.process(learner).stall_disk(ms(10_000));
         w.writes(150).await;
-        let trouble = w.until("a failed transfer", || w.driver(learner)?.role.borrow().trouble.clone()).await;
+        let trouble = w.until("a failed transfer", || w.driver(learner)?.status.role().trouble.clone()).await;
         assert!(trouble.why().contains("than node 1 retains; raise storage.retained_log_bytes"), "{trouble:?}");
         assert!(w.driver(learner).unwrap().store().is_none());
         until_all_vote(&w).await;

@@ -176,7 +176,7 @@ impl World {
 
     /// Of the nodes that take themselves for the primary, that with the newest epoch.
     pub(super) fn primary(&self) -> Option<u64> {
-        let roles = self.nodes().filter_map(|n| Some((n, self.driver(n)?.role.borrow().clone())));
+        let roles = self.nodes().filter_map(|n| Some((n, self.driver(n)?.status.role().clone())));
         roles.filter(|(_, r)| r.role == RoleName::Primary).max_by_key(|(_, r)| r.epoch).map(|(n, _)| n)
     }
 
@@ -411,7 +411,7 @@ impl World {
     /// A line for each node.
     pub(super) fn describe(&self) -> String {
         let describe = |driver: Arc<Driver>| {
-            let role = driver.role.borrow().clone();
+            let role = driver.status.role().clone();
             let promise = driver.promise();
             let marks =
                 driver.store().map(|s| [s.appended(), s.durable(), s.committed(), s.applied()].map(|w| w.get().0));

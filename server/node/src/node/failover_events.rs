@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use mainstay_engine::Epoch;
-use mainstay_replication::driver::FailoverCause;
+use mainstay_replication::driver::{EpochEnd, FailoverCause};
 use mainstay_status::format::size::millis;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio_util::sync::CancellationToken;
@@ -20,32 +19,23 @@ pub(super) fn report_crash(events: &EventLog) {
 }
 
 /// Emits an event for each cause of a failover until `end` is canceled.
-pub(super) async fn report(
-    mut signs: broadcast::Receiver<(Epoch, FailoverCause)>,
-    events: EventLog,
-    end: CancellationToken,
-) {
+pub(super) async fn report(mut causes: broadcast::Receiver<EpochEnd>, events: EventLog, end: CancellationToken) {
     loop {
         let received = tokio::select! {
-            received = signs.recv() => received,
+            received = causes.recv() => received,
             () = end.cancelled() => return,
         };
         match received {
-            Ok((epoch, sign)) => {
-                let (kind, text) = describe(sign);
-                let cause = matches!(sign, FailoverCause::Returned(_)).then_some(HandOverCause::PreferredZone);
-                let details = EventDetails { epoch: Some(epoch.0), cause, ..EventDetails::default() };
-                events.emit_with(kind, format!("{text} (epoch {epoch})"), details);
-            }
+            Ok(ended) => emit(&events, ended),
             Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => return,
         }
     }
 }
 
-fn describe(cause: FailoverCause) -> (Kind, String) {
+fn emit(events: &EventLog, EpochEnd { epoch, cause }: EpochEnd) {
     let time = |time: Duration| millis(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-    match cause {
+    let (kind, text) = match cause {
         FailoverCause::DiskStuck(t) => {
             (Kind::DiskStuck, format!("this node stepped down, because its disk made no progress for {}", time(t)))
         }
@@ -64,5 +54,8 @@ fn describe(cause: FailoverCause) -> (Kind, String) {
         FailoverCause::AskedToTakeOver(node) => {
             (Kind::AskedToTakeOver, format!("node {node} asked this node to take over"))
         }
-    }
+    };
+    let cause = matches!(cause, FailoverCause::Returned(_)).then_some(HandOverCause::PreferredZone);
+    let details = EventDetails { epoch: Some(epoch.0), cause, ..EventDetails::default() };
+    events.emit_with(kind, format!("{text} (epoch {epoch})"), details);
 }
