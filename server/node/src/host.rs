@@ -75,6 +75,9 @@ impl RepositoryOpener for RealRepositoryOpener {
     }
 }
 
+/// The `events_since_us` of a request for a diagnosis without events. The protocol has no flag for that, and no event is this late.
+pub(crate) const NO_EVENTS: u64 = u64::MAX;
+
 /// The progress of a base backup. The last message is its result.
 pub type BackupProgress = BoxStream<'static, anyhow::Result<v1::CreateBackupProgress>>;
 

@@ -31,8 +31,14 @@ pub(super) struct BlockingReader {
     /// `None` only while this is dropped.
     runtime: Option<Runtime>,
     waiting: AtomicUsize,
-    /// When a read last tried a repository that does not answer, and the error.
-    silent: Mutex<Option<(Duration, String)>>,
+    /// Set while the repository does not answer.
+    silence: Mutex<Option<Silence>>,
+}
+
+struct Silence {
+    /// When a read last tried the repository.
+    tried_at: Duration,
+    error: String,
 }
 
 impl fmt::Debug for BlockingReader {
@@ -64,7 +70,7 @@ impl BlockingReader {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let builder = builder.worker_threads(2).max_blocking_threads(32).thread_name("repository").enable_all();
         let runtime = builder.build().map_err(|e| Error::Task(format!("cannot start threads: {e}")))?;
-        Ok(Self { repository, runtime: Some(runtime), waiting: AtomicUsize::new(0), silent: Mutex::default() })
+        Ok(Self { repository, runtime: Some(runtime), waiting: AtomicUsize::new(0), silence: Mutex::default() })
     }
 
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> Option<tokio::task::JoinHandle<()>> {
@@ -86,11 +92,11 @@ impl BlockingReader {
             return Err(failed("too many reads are waiting for it"));
         }
         let now = self.repository.env().clock.monotonic();
-        if let Some((tried, why)) = &mut *self.silent() {
-            if now < *tried + TRY_AGAIN_AFTER {
-                return Err(failed(why));
+        if let Some(silence) = &mut *self.silence.lock() {
+            if now < silence.tried_at + TRY_AGAIN_AFTER {
+                return Err(failed(&silence.error));
             }
-            *tried = now;
+            silence.tried_at = now;
         }
         let repository = self.repository.clone();
         let length = range.end - range.start;
@@ -101,7 +107,7 @@ impl BlockingReader {
         });
         let (why, is_silent) = match block_in_place(|| rx.recv()) {
             Ok(Ok(Ok(bytes))) if bytes.len() as u64 == length => {
-                *self.silent() = None;
+                *self.silence.lock() = None;
                 return Ok(bytes);
             }
             Ok(Ok(Ok(bytes))) => (format!("{object} returned {} bytes instead of {length}", bytes.len()), false),
@@ -109,16 +115,13 @@ impl BlockingReader {
             Ok(Err(_)) => (format!("no answer within {} s", READ_TIMEOUT.as_secs()), true),
             Err(_) => ("the node is stopping".to_owned(), false),
         };
-        *self.silent() = is_silent.then(|| (self.repository.env().clock.monotonic(), why.clone()));
+        *self.silence.lock() =
+            is_silent.then(|| Silence { tried_at: self.repository.env().clock.monotonic(), error: why.clone() });
         Err(failed(&why))
     }
 
     /// Returns the error of the last read, if that got no answer.
     pub(super) fn silence(&self) -> Option<String> {
-        self.silent().as_ref().map(|(_, why)| why.clone())
-    }
-
-    fn silent(&self) -> parking_lot::MutexGuard<'_, Option<(Duration, String)>> {
-        self.silent.lock()
+        self.silence.lock().as_ref().map(|silence| silence.error.clone())
     }
 }

@@ -1,4 +1,7 @@
-//! Fetches whole tables in the background.
+//! Fetches whole tables in the background, and retries until all are local.
+//!
+//! After the last one, it removes the list of the remote tables, and then the node's restore point. From then on, the node does not
+//! need the repository for its data.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -34,6 +37,12 @@ impl Drop for FetchTask {
             task.abort();
         }
     }
+}
+
+/// A table that one task is about to fetch.
+struct TakenTable {
+    path: PathBuf,
+    table: Arc<RemoteTable>,
 }
 
 impl RemoteTables {
@@ -75,12 +84,12 @@ impl RemoteTables {
 
     async fn fetch_tables(&self) {
         let mut pause = PAUSE_MIN;
-        while self.left().0 > 0 {
-            let before = self.left().0;
+        while self.unfetched().tables > 0 {
+            let before = self.unfetched().tables;
             let Err(e) = self.fetch_until_error().await else { return };
             tracing::warn!(error = %e, "cannot fetch a table; trying again");
             self.inner.progress.lock().error = Some(e.to_string());
-            if self.left().0 < before {
+            if self.unfetched().tables < before {
                 pause = PAUSE_MIN;
             }
             tokio::time::sleep(pause).await;
@@ -94,7 +103,10 @@ impl RemoteTables {
         let has_failed = &AtomicBool::new(false);
         // Each table is chosen as late as possible, because reads change the order.
         let next = stream::unfold((), |()| async move {
-            let (path, table) = if has_failed.load(Ordering::Relaxed) { None } else { self.take_next() }?;
+            if has_failed.load(Ordering::Relaxed) {
+                return None;
+            }
+            let TakenTable { path, table } = self.take_next()?;
             let admitted = access.transfers().downloads.admit_table(table.table.bytes).await;
             let fetch = async move {
                 let fetched = self.fetch_table(access, &path, &table).await;
@@ -118,14 +130,14 @@ impl RemoteTables {
     }
 
     /// Returns the next table to fetch. One that cannot be fetched does not keep the others waiting.
-    fn take_next(&self) -> Option<(PathBuf, Arc<RemoteTable>)> {
+    fn take_next(&self) -> Option<TakenTable> {
         let tables = self.inner.tables.lock();
         let free = tables.iter().filter(|(path, t)| self.is_table(path) && !t.is_taken.load(Ordering::Acquire));
         let order =
             |t: &RemoteTable| (t.failures.load(Ordering::Relaxed), std::cmp::Reverse(t.reads.load(Ordering::Relaxed)));
         let (path, table) = free.min_by_key(|(_, t)| order(t))?;
         table.is_taken.store(true, Ordering::Release);
-        Some((path.clone(), Arc::clone(table)))
+        Some(TakenTable { path: path.clone(), table: Arc::clone(table) })
     }
 
     async fn fetch_table(&self, access: &Access, path: &Path, table: &Arc<RemoteTable>) -> Result<()> {
@@ -184,7 +196,8 @@ impl RemoteTables {
             let sync = || fs.sync_dir(dir).map_err(failed);
             sync()?;
             fs.remove_file(&path).map_err(Error::io("remove", &path))?;
-            sync().map(|()| Some(list.restore_point))
+            sync()?;
+            Ok(Some(list.restore_point))
         })
         .await
     }

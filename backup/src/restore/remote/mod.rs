@@ -79,6 +79,13 @@ struct Inner {
     transferred: AtomicU64,
 }
 
+/// The tables that are not local.
+struct Unfetched {
+    tables: u64,
+    /// Number of their bytes that have not arrived.
+    bytes: u64,
+}
+
 #[derive(Debug, Default)]
 struct Progress {
     /// When fetching started, and the number of bytes fetched since.
@@ -127,7 +134,7 @@ impl RemoteTables {
     /// Returns what is not fetched yet, or `None` if all tables are local.
     #[must_use]
     pub fn remaining(&self) -> Option<RemainingFetch> {
-        let (tables, bytes) = self.left();
+        let Unfetched { tables, bytes } = self.unfetched();
         if tables == 0 {
             return None;
         }
@@ -172,11 +179,13 @@ impl RemoteTables {
         error.or_else(|| self.inner.reader.silence().filter(|_| self.is_waiting()))
     }
 
-    /// Returns the number of tables that are not local, and the bytes to fetch.
-    fn left(&self) -> (u64, u64) {
-        let tables = self.inner.tables.lock();
-        let left = tables.iter().filter(|(path, _)| self.is_table(path)).map(|(_, t)| t.bytes_left());
-        left.fold((0, 0), |(tables, bytes), left| (tables + 1, bytes + left))
+    fn unfetched(&self) -> Unfetched {
+        let mut unfetched = Unfetched { tables: 0, bytes: 0 };
+        for (_, table) in self.inner.tables.lock().iter().filter(|(path, _)| self.is_table(path)) {
+            unfetched.tables += 1;
+            unfetched.bytes += table.bytes_left();
+        }
+        unfetched
     }
 
     /// Whether `path` is in the directory of the tables, and so is not a link in a checkpoint.
@@ -285,7 +294,7 @@ impl Fs for RemoteTables {
 
     /// The space for the remaining tables is not free, even while the repository is down.
     fn free_bytes(&self, path: &Path) -> io::Result<u64> {
-        let reserved = self.left().1.saturating_sub(self.inner.transferred.load(Ordering::Relaxed));
+        let reserved = self.unfetched().bytes.saturating_sub(self.inner.transferred.load(Ordering::Relaxed));
         Ok(self.fs().free_bytes(path)?.saturating_sub(reserved))
     }
 

@@ -78,7 +78,9 @@ impl OfferedBase {
         // Neither cancels the other, so that the pin is released.
         let (kept, entries) = tokio::join!(self.step(self.create_point()), self.ends(&tables));
         let NodeRestorePoint { repository, name } = &self.point;
-        let written = write_list(repository, env, dir, kept.and(entries)?, name).await;
+        // Without the restore point, a prune could delete the tables that the list names.
+        kept?;
+        let written = write_list(repository, env, dir, entries?, name).await;
         written.map_err(|e| final_if_not_synced(env, &dir.join("tables"), e).to_string())
     }
 

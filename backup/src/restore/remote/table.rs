@@ -28,11 +28,11 @@ pub(super) struct RemoteTable {
 }
 
 impl RemoteTable {
-    pub(super) fn new(entry: RemoteTableEntry, requests: &Arc<BlockingReader>) -> Self {
+    pub(super) fn new(entry: RemoteTableEntry, reader: &Arc<BlockingReader>) -> Self {
         Self {
             table: entry.table,
             end: entry.end.0,
-            reader: Arc::clone(requests),
+            reader: Arc::clone(reader),
             local: OnceLock::new(),
             reads: AtomicU64::new(0),
             is_taken: AtomicBool::new(false),
@@ -49,6 +49,13 @@ impl RemoteTable {
     pub(super) fn set_local(&self, file: Arc<dyn File>) {
         // There is only one attempt at a time, so the cell is empty.
         let _ = self.local.set(file);
+    }
+
+    /// Returns a range of the table if it is within the end, which the list of the tables contains.
+    fn in_end(&self, offset: u64, len: usize) -> Option<&[u8]> {
+        let end_at = self.table.bytes.saturating_sub(self.end.len() as u64);
+        let from = usize::try_from(offset.checked_sub(end_at)?).ok()?;
+        self.end.get(from..)?.get(..len)
     }
 
     pub(super) fn bytes_left(&self) -> u64 {
@@ -68,9 +75,7 @@ impl File for RemoteTable {
         let left = usize::try_from(self.table.bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
         let len = buf.len().min(left);
         let Some(buf) = buf.get_mut(..len).filter(|b| !b.is_empty()) else { return Ok(0) };
-        let end_at = self.table.bytes.saturating_sub(self.end.len() as u64);
-        let known = offset.checked_sub(end_at).and_then(|from| self.end.get(usize::try_from(from).ok()?..)?.get(..len));
-        match known {
+        match self.in_end(offset, len) {
             Some(known) => buf.copy_from_slice(known),
             None => {
                 self.reads.fetch_add(1, Ordering::Relaxed);

@@ -468,8 +468,8 @@ impl Standby {
             // The first release knew no exercises.
             None => Some(store.identity().cluster),
         };
-        let started = timeline.zip(cluster).filter(|_| is_last);
-        Ok(started.map(|(timeline, cluster)| Identity { cluster, timeline: TimelineId(timeline) }))
+        let (Some(timeline), Some(cluster)) = (timeline, cluster) else { return Ok(None) };
+        Ok(is_last.then_some(Identity { cluster, timeline: TimelineId(timeline) }))
     }
 
     /// Starts a new timeline above the LSNs up to `used`, or finishes the start of one.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mainstay_engine::ClusterId;
 use mainstay_engine::store::Identity;
 use mainstay_replication::driver::Driver;
-use mainstay_replication::rule::Part;
+use mainstay_replication::rule::{DiskId, Part};
 
 use super::RestartReason;
 use super::addresses::NodeAddresses;
@@ -89,7 +89,7 @@ pub(super) fn check_mode(config: &Config, driver: &Driver) -> anyhow::Result<()>
     }
 }
 
-/// Fails if the configured bound or loss policy of mode `async` differs from the cluster's.
+/// Fails if the configured bound or loss policy of mode `async` differs from the cluster'peer.
 fn check_bound(config: &Config, driver: &Driver) -> anyhow::Result<()> {
     let cluster = driver.cluster();
     let Some(policy) = cluster.configuration.as_ref().map(|c| &c.rule.policy) else { return Ok(()) };
@@ -118,6 +118,12 @@ pub(super) enum PeerVerdict {
     Restored,
 }
 
+/// What the node at an address has said about itself.
+struct Answer<'a> {
+    addr: &'a str,
+    peer: PeerIdentity,
+}
+
 #[derive(Clone)]
 pub(super) struct DataDirectoryCheck<'a> {
     pub(super) config: &'a Config,
@@ -133,6 +139,18 @@ pub(super) struct DataDirectoryCheck<'a> {
 impl DataDirectoryCheck<'_> {
     pub(super) fn addresses(&self) -> NodeAddresses<'_> {
         NodeAddresses { config: self.config, peers: self.peers, own: &self.own_addr, bound: self.bound }
+    }
+
+    /// Asks the nodes at `addrs` at the same time. Returns the answers that arrive within `timeout`, in the order of `addrs`.
+    async fn ask_all<'a>(&self, addrs: &[&'a str], timeout: Duration) -> Vec<Answer<'a>> {
+        let results = futures::future::join_all(addrs.iter().map(|addr| self.peers.identify(addr, timeout))).await;
+        let mut answers = Vec::new();
+        for (addr, result) in addrs.iter().zip(results) {
+            if let Ok(peer) = result {
+                answers.push(Answer { addr, peer });
+            }
+        }
+        answers
     }
 
     /// Repeats the check until another node agrees, and then compares the timelines of the members. Returns only if the
@@ -158,42 +176,29 @@ impl DataDirectoryCheck<'_> {
         let disk = self.driver.promise().disk;
         let configuration = self.driver.cluster().configuration.clone()?;
         let others = configuration.all_members().filter(|m| m.disk != disk);
-        let asked = others.map(|m| async { Some((&m.addr, self.peers.identify(&m.addr, ASK_TIMEOUT).await.ok()?)) });
-        let answers = futures::future::join_all(asked).await.into_iter().flatten();
-        let mut strangers = answers.filter(|(_, s)| {
-            let is_other = s.cluster == identity.cluster && s.timeline != identity.timeline;
-            is_other && !s.disks.is_empty() && !s.disks.contains(&disk)
-        });
-        let (addr, s) = strangers.next()?;
+        let addrs: Vec<_> = others.map(|m| m.addr.as_str()).collect();
+        let answers = self.ask_all(&addrs, ASK_TIMEOUT).await;
+        let Answer { addr, peer } = answers.iter().find(|answer| continues_without(&answer.peer, identity, disk))?;
         Some(format!(
             "node {} at {addr} belongs to another cluster, which continues the same data with timeline {}; stop one of the two \
              clusters",
-            s.node, s.timeline
+            peer.node, peer.timeline
         ))
     }
 
     /// Finds a node among `answers` that belongs to a restored cluster which this node must join. Such a node has another
     /// timeline of this cluster and does not know this node's disk. While another member still runs with the old timeline,
     /// this node stays with it.
-    async fn restored<'a>(
-        &self,
-        identity: Identity,
-        answers: &'a [(&'a String, PeerIdentity)],
-    ) -> Option<&'a (&'a String, PeerIdentity)> {
+    async fn restored<'a>(&self, identity: Identity, answers: &'a [Answer<'a>]) -> Option<&'a Answer<'a>> {
         let disk = self.driver.promise().disk;
-        let is_restored = |(addr, s): &(&String, PeerIdentity)| {
-            let is_strange = !s.disks.is_empty() && !s.disks.contains(&disk);
-            self.config.join.contains(addr)
-                && s.cluster == identity.cluster
-                && s.timeline != identity.timeline
-                && is_strange
-        };
-        let restored = answers.iter().find(|answer| is_restored(answer))?;
+        let is_to_join = |answer: &Answer<'_>| self.config.join.iter().any(|addr| addr == answer.addr);
+        let restored =
+            answers.iter().find(|answer| is_to_join(answer) && continues_without(&answer.peer, identity, disk))?;
         let configuration = self.driver.cluster().configuration.clone();
         let members = configuration.iter().flat_map(|c| c.all_members()).filter(|m| m.disk != disk);
         let asked = members.map(|m| self.peers.identify(&m.addr, ASK_MEMBERS_TIMEOUT));
         let members = futures::future::join_all(asked).await;
-        let is_old = |s: &PeerIdentity| !s.is_self && s.timeline == identity.timeline;
+        let is_old = |peer: &PeerIdentity| !peer.is_self && peer.timeline == identity.timeline;
         (!members.iter().flatten().any(is_old)).then_some(restored)
     }
 
@@ -206,37 +211,38 @@ impl DataDirectoryCheck<'_> {
         };
         let named = config.peers.values().chain(&config.join).chain(old.all_members().map(|m| &m.addr));
         let named: BTreeSet<&String> = named.filter(|addr| **addr != self.own_addr).collect();
-        let ask = |addr, timeout| async move { Some((addr, self.peers.identify(addr, timeout).await.ok()?)) };
-        let is_old = |s: &PeerIdentity| old.all_members().any(|m| s.disks.contains(&m.disk));
+        let named: Vec<_> = named.into_iter().map(String::as_str).collect();
+        let is_old = |peer: &PeerIdentity| old.all_members().any(|m| peer.disks.contains(&m.disk));
         let mut stranger = None;
         // A member that is only slow gets a second chance.
         for timeout in [ASK_TIMEOUT, ASK_MEMBERS_TIMEOUT] {
-            let answers = futures::future::join_all(named.iter().map(|addr| ask(addr.as_str(), timeout))).await;
-            let mut answers: Vec<_> = answers.into_iter().flatten().filter(|(_, s)| !s.is_self).collect();
-            if answers.iter().any(|(_, s)| is_old(s)) {
+            let mut answers = self.ask_all(&named, timeout).await;
+            answers.retain(|answer| !answer.peer.is_self);
+            if answers.iter().any(|answer| is_old(&answer.peer)) {
                 return Ok(PeerVerdict::Agree);
             }
-            answers.retain(|(_, s)| !s.disks.is_empty() && s.cluster != ClusterId(0));
+            answers.retain(|answer| !answer.peer.disks.is_empty() && answer.peer.cluster != ClusterId(0));
             stranger = answers.pop();
             if stranger.is_none() {
                 break;
             }
         }
-        let Some((addr, s)) = stranger else { return Ok(PeerVerdict::Unknown) };
-        if config.replace_data == Some(s.timeline) {
+        let Some(Answer { addr, peer }) = stranger else { return Ok(PeerVerdict::Unknown) };
+        if config.replace_data == Some(peer.timeline) {
             return Ok(PeerVerdict::Restored);
         }
         anyhow::bail!(
             "node {} at {addr} knows no member of the cluster in which this witness has voted. If it was restored from a backup \
              and replaces that cluster, start this node with --join {addr} --replace-data {}. If it is only a clone, stop it",
-            s.node,
-            s.timeline
+            peer.node,
+            peer.timeline
         )
     }
 
     /// Fails if the directory belongs to another cluster, or if it is a copy and the node with the original is running.
     pub(super) async fn ask_others(&self) -> anyhow::Result<PeerVerdict> {
-        let (Some(identity), config) = (self.identity, self.config) else { return self.ask_as_witness().await };
+        let Some(identity) = self.identity else { return self.ask_as_witness().await };
+        let config = self.config;
         let cluster = identity.cluster;
         let cluster_view = self.driver.cluster();
         let original =
@@ -245,21 +251,23 @@ impl DataDirectoryCheck<'_> {
         let own_port = format!(":{}", self.bound.port());
         let original = original.filter(|addr| !addr.ends_with(&own_port));
         let others = config.peers.values().chain(&config.join).filter(|addr| **addr != self.own_addr);
-        let named: Vec<&String> = others.clone().chain(original).collect();
-        let asked =
-            named.iter().map(|addr| async { Some((*addr, self.peers.identify(addr, ASK_TIMEOUT).await.ok()?)) });
-        let answers = futures::future::join_all(asked).await.into_iter().flatten();
-        let is_foreign = |s: &PeerIdentity| s.cluster != cluster && s.cluster != ClusterId(0);
+        let named: Vec<_> = others.clone().chain(original).map(String::as_str).collect();
+        let answers = self.ask_all(&named, ASK_TIMEOUT).await;
+        let is_foreign = |peer: &PeerIdentity| peer.cluster != cluster && peer.cluster != ClusterId(0);
         // Through a mapped port or a proxy, this node can still reach itself. Another cluster counts only at a configured
         // address, because any node may have taken the former address of this one.
-        let (ignored, answers): (Vec<_>, Vec<_>) =
-            answers.partition(|(addr, s)| s.is_self || (is_foreign(s) && others.clone().all(|other| other != *addr)));
+        let is_ignored = |answer: &Answer<'_>| {
+            answer.peer.is_self || (is_foreign(&answer.peer) && others.clone().all(|other| other != answer.addr))
+        };
+        let (ignored, answers): (Vec<_>, Vec<_>) = answers.into_iter().partition(is_ignored);
         if named.len() == ignored.len() {
             return Ok(PeerVerdict::Agree);
         }
         let data = config.data.display();
-        let is_same_node = |s: &PeerIdentity| s.node.0 == config.node_id && !is_foreign(s);
-        if let Some((addr, _)) = answers.iter().find(|(addr, s)| Some(*addr) == original && is_same_node(s)) {
+        let is_same_node = |peer: &PeerIdentity| peer.node.0 == config.node_id && !is_foreign(peer);
+        let is_original =
+            |answer: &&Answer<'_>| original.is_some_and(|addr| addr == answer.addr) && is_same_node(&answer.peer);
+        if let Some(Answer { addr, .. }) = answers.iter().find(is_original) {
             anyhow::bail!(
                 "{data} is a copy: node {} is running at {addr}. If this directory is to replace that node, stop that node \
                  for good. Otherwise, start this one with an empty directory and another --node-id",
@@ -267,10 +275,12 @@ impl DataDirectoryCheck<'_> {
             );
         }
         // One node of this cluster is enough. Otherwise a single wrong node could keep all others from starting.
-        if answers.iter().any(|(_, s)| s.cluster == cluster) {
-            let Some((addr, s)) = self.restored(identity, &answers).await else { return Ok(PeerVerdict::Agree) };
+        if answers.iter().any(|answer| answer.peer.cluster == cluster) {
+            let Some(Answer { addr, peer }) = self.restored(identity, &answers).await else {
+                return Ok(PeerVerdict::Agree);
+            };
             // The other members may only be starting. So the operator decides whether the restored cluster is a mere clone.
-            if config.replace_data == Some(s.timeline) {
+            if config.replace_data == Some(peer.timeline) {
                 return Ok(PeerVerdict::Restored);
             }
             anyhow::bail!(
@@ -278,20 +288,30 @@ impl DataDirectoryCheck<'_> {
                  {}. If it replaces the cluster, start this node with --replace-data {2}: it then sets its data aside and \
                  joins. If it is only a clone, stop it, or remove it from --join",
                 identity.timeline,
-                s.node,
-                s.timeline
+                peer.node,
+                peer.timeline
             );
         }
-        if let Some((addr, s)) = answers.iter().find(|(_, s)| is_foreign(s)) {
+        if let Some(Answer { addr, peer }) = answers.iter().find(|answer| is_foreign(&answer.peer)) {
             anyhow::bail!(
                 "{data} contains data of cluster {cluster}, but node {} at {addr} belongs to cluster {}; choose another \
                  directory with --data",
-                s.node,
-                s.cluster
+                peer.node,
+                peer.cluster
             );
         }
         // Of the nodes without data, only a member can agree, such as a witness.
         let disk = self.driver.promise().disk;
-        Ok(if answers.iter().any(|(_, s)| s.disks.contains(&disk)) { PeerVerdict::Agree } else { PeerVerdict::Unknown })
+        Ok(if answers.iter().any(|answer| answer.peer.disks.contains(&disk)) {
+            PeerVerdict::Agree
+        } else {
+            PeerVerdict::Unknown
+        })
     }
+}
+
+/// Whether `peer` is a member of a cluster that continues the data of `own` on another timeline, and does not know `disk`.
+fn continues_without(peer: &PeerIdentity, own: Identity, disk: DiskId) -> bool {
+    let is_other_timeline = peer.cluster == own.cluster && peer.timeline != own.timeline;
+    is_other_timeline && !peer.disks.is_empty() && !peer.disks.contains(&disk)
 }

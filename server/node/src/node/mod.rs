@@ -112,7 +112,7 @@ pub(crate) struct RunningNode<'a> {
     data_check: DataDirectoryCheck<'a>,
     new_cluster: Option<ClusterFounder<'a>>,
     /// The result of [`stop::hand_over`].
-    handed_over: Result<(), u64>,
+    handed_over: Result<(), stop::NotHandedOver>,
     /// The result of the last uploads.
     archived: anyhow::Result<()>,
     /// Downloads the remote tables until it is dropped.
@@ -191,7 +191,7 @@ impl RunningNode<'_> {
         let exit = ended?;
         let left_behind = match self.handed_over {
             Ok(()) => Ok(()),
-            Err(given_up) => stop::check_left_behind(driver, given_up).await,
+            Err(failed) => stop::check_left_behind(driver, failed).await,
         };
         if let Some(store) = driver.store().cloned() {
             spawn_blocking(move || store.close()).await??;

@@ -82,7 +82,8 @@ impl<'a> ClusterFounder<'a> {
         // A copy that does not answer must not keep a cluster from starting.
         let copy = async {
             let copy = self.copy.as_ref()?;
-            tokio::time::timeout(LISTEN_TIME, is_owned(copy)).await.ok()?.ok()?.then_some(copy)
+            let answer = tokio::time::timeout(LISTEN_TIME, is_owned(copy)).await;
+            matches!(answer, Ok(Ok(true))).then_some(copy)
         };
         let (first, copy, ()) = tokio::join!(first, copy, listened);
         self.driver.until_missed_by_is_known().await;

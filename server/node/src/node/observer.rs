@@ -28,31 +28,76 @@ const MISSING_AFTER: Duration = Duration::from_secs(3);
 const ARCHIVE_STUCK_AFTER: Duration = Duration::from_secs(30);
 /// Time after which an objective at risk is reported. A single slow upload is no event.
 const OBJECTIVE_PATIENCE: Duration = Duration::from_secs(2);
-/// The findings of a primary that are events: after which time, as which event, and what is reported when they are over.
-const FINDINGS: [(status::Kind, Duration, Kind, (Kind, &str)); 5] = [
-    (
-        status::Kind::WritesBlocked,
-        MISSING_AFTER,
-        Kind::WritesBlocked,
-        (Kind::WritesResumed, "the primary commits writes again"),
-    ),
-    (
-        status::Kind::ClocksDiffer,
-        MISSING_AFTER,
-        Kind::ClocksDiffer,
-        (Kind::ClocksAgree, "the clocks of the nodes agree again"),
-    ),
-    (
-        status::Kind::TimeDiffers,
-        MISSING_AFTER,
-        Kind::TimeDiffers,
-        (Kind::TimeAgrees, "the time of the cluster agrees with its machines again"),
-    ),
-    (status::Kind::RpoAtRisk, OBJECTIVE_PATIENCE, Kind::RpoAtRisk, (Kind::RpoMet, "the RPO is no longer at risk")),
-    (status::Kind::RtoAtRisk, OBJECTIVE_PATIENCE, Kind::RtoAtRisk, (Kind::RtoMet, "the RTO is no longer at risk")),
+/// The findings of a primary that are events.
+const FINDINGS: [ReportedFinding; 5] = [
+    ReportedFinding {
+        finding: status::Kind::WritesBlocked,
+        patience: MISSING_AFTER,
+        began: Kind::WritesBlocked,
+        ended: Kind::WritesResumed,
+        ended_text: "the primary commits writes again",
+    },
+    ReportedFinding {
+        finding: status::Kind::ClocksDiffer,
+        patience: MISSING_AFTER,
+        began: Kind::ClocksDiffer,
+        ended: Kind::ClocksAgree,
+        ended_text: "the clocks of the nodes agree again",
+    },
+    ReportedFinding {
+        finding: status::Kind::TimeDiffers,
+        patience: MISSING_AFTER,
+        began: Kind::TimeDiffers,
+        ended: Kind::TimeAgrees,
+        ended_text: "the time of the cluster agrees with its machines again",
+    },
+    ReportedFinding {
+        finding: status::Kind::RpoAtRisk,
+        patience: OBJECTIVE_PATIENCE,
+        began: Kind::RpoAtRisk,
+        ended: Kind::RpoMet,
+        ended_text: "the RPO is no longer at risk",
+    },
+    ReportedFinding {
+        finding: status::Kind::RtoAtRisk,
+        patience: OBJECTIVE_PATIENCE,
+        began: Kind::RtoAtRisk,
+        ended: Kind::RtoMet,
+        ended_text: "the RTO is no longer at risk",
+    },
 ];
 /// Used parts of the disk that are reported, in percent.
 const DISK_STEPS: [u64; 3] = [80, 90, 95];
+
+/// The events for one kind of finding.
+struct ReportedFinding {
+    finding: status::Kind,
+    /// How long the finding must last before it is reported.
+    patience: Duration,
+    began: Kind,
+    ended: Kind,
+    ended_text: &'static str,
+}
+
+/// An event that a comparison has found.
+#[derive(Debug, PartialEq, Eq)]
+struct NewEvent {
+    kind: Kind,
+    text: String,
+}
+
+impl NewEvent {
+    const fn new(kind: Kind, text: String) -> Self {
+        Self { kind, text }
+    }
+}
+
+/// What an [`Alarm`] has to report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Change {
+    Began,
+    Ended,
+}
 
 /// A problem that may be reported.
 #[derive(Debug, Default)]
@@ -62,18 +107,18 @@ struct Alarm {
 }
 
 impl Alarm {
-    /// Returns true once when the problem has lasted for `patience`, and false once when a reported problem is over.
-    fn update(&mut self, is_problem: bool, now: Duration, patience: Duration) -> Option<bool> {
+    /// Reports once that the problem has lasted for `patience`, and once that a reported problem is over.
+    fn update(&mut self, is_problem: bool, now: Duration, patience: Duration) -> Option<Change> {
         if !is_problem {
             self.since = None;
-            return std::mem::take(&mut self.is_reported).then_some(false);
+            return std::mem::take(&mut self.is_reported).then_some(Change::Ended);
         }
         let since = *self.since.get_or_insert(now);
         if self.is_reported || now.saturating_sub(since) < patience {
             return None;
         }
         self.is_reported = true;
-        Some(true)
+        Some(Change::Began)
     }
 }
 
@@ -116,7 +161,7 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
         let is_primary = status.role() == Role::Primary;
         let new_role =
             EventDetails { epoch: Some(status.epoch), primary: Some(status.primary_id), ..EventDetails::default() };
-        for (kind, text) in observer.compare(status, disk, now) {
+        for NewEvent { kind, text } in observer.compare(status, disk, now) {
             match (kind, refuses_since) {
                 // Clients do not write to the other nodes.
                 (Kind::WritesRefused, _) => refuses_since = is_primary.then_some(now),
@@ -135,29 +180,35 @@ pub(super) async fn observe(node: Node, end: CancellationToken) {
     }
 }
 
-type NewEvents = Vec<(Kind, String)>;
+type NewEvents = Vec<NewEvent>;
 
 impl Observer {
     fn compare(&mut self, s: StatusResponse, disk: Option<DiskUsage>, now: Duration) -> NewEvents {
         let mut out = Vec::new();
         self.compare_role(&s, now, &mut out);
         match self.trouble.update(!s.problems.is_empty(), now, MISSING_AFTER) {
-            Some(true) => out.push((Kind::Trouble, s.trouble.clone())),
-            Some(false) => out.push((Kind::TroubleEnded, "the problem of this node is over".to_owned())),
+            Some(Change::Began) => out.push(NewEvent::new(Kind::Trouble, s.trouble.clone())),
+            Some(Change::Ended) => {
+                out.push(NewEvent::new(Kind::TroubleEnded, "the problem of this node is over".to_owned()))
+            }
             None => {}
         }
         match self.other_cluster.update(!s.other_cluster.is_empty(), now, Duration::ZERO) {
-            Some(true) => out.push((Kind::OtherCluster, s.other_cluster.clone())),
-            Some(false) => out.push((Kind::OtherClusterEnded, "no other cluster continues this data".to_owned())),
+            Some(Change::Began) => out.push(NewEvent::new(Kind::OtherCluster, s.other_cluster.clone())),
+            Some(Change::Ended) => {
+                out.push(NewEvent::new(Kind::OtherClusterEnded, "no other cluster continues this data".to_owned()))
+            }
             None => {}
         }
         match self.backup_problem.update(!s.backup_problem.is_empty(), now, MISSING_AFTER) {
-            Some(true) => out.push((
+            Some(Change::Began) => out.push(NewEvent::new(
                 Kind::BackupProblem,
                 format!("backups depend on whether this node is the primary: {}", s.backup_problem),
             )),
-            Some(false) if s.role() == Role::Primary => {}
-            Some(false) => out.push((Kind::BackupProblemEnded, "this node could continue the backups".to_owned())),
+            Some(Change::Ended) if s.role() == Role::Primary => {}
+            Some(Change::Ended) => {
+                out.push(NewEvent::new(Kind::BackupProblemEnded, "this node could continue the backups".to_owned()))
+            }
             None => {}
         }
         self.links.compare(&s, now, &mut out);
@@ -182,20 +233,22 @@ impl Observer {
     fn compare_role(&mut self, s: &StatusResponse, now: Duration, out: &mut NewEvents) {
         let is_settled = s.primary_id != 0 && s.role() != Role::Candidate;
         match self.no_primary.update(!is_settled && s.role() != Role::Standby, now, MISSING_AFTER) {
-            Some(true) => out.push((Kind::PrimaryLost, "no primary is known, so writes wait".to_owned())),
+            Some(Change::Began) => {
+                out.push(NewEvent::new(Kind::PrimaryLost, "no primary is known, so writes wait".to_owned()))
+            }
             _ if !is_settled => {}
             _ if (&s.role, s.primary_id, s.epoch) == (&self.before.role, self.before.primary_id, self.before.epoch) => {
             }
             _ if s.role() == Role::Primary => {
-                out.push((Kind::RoleChanged, format!("this node is the primary now (epoch {})", s.epoch)));
+                out.push(NewEvent::new(Kind::RoleChanged, format!("this node is the primary now (epoch {})", s.epoch)));
             }
             _ if s.role() == Role::Joining => {
                 let text = format!("this node joins the cluster of node {} (epoch {})", s.primary_id, s.epoch);
-                out.push((Kind::RoleChanged, text));
+                out.push(NewEvent::new(Kind::RoleChanged, text));
             }
             _ => {
                 let text = format!("this node is a {} of node {} now (epoch {})", s.role, s.primary_id, s.epoch);
-                out.push((Kind::RoleChanged, text));
+                out.push(NewEvent::new(Kind::RoleChanged, text));
             }
         }
         if !is_settled {
@@ -209,18 +262,23 @@ impl Observer {
         let steps = DISK_STEPS.iter().filter(|step| used >= **step).count();
         if steps > self.disk_steps {
             let free = mainstay_status::format::size::bytes(disk.free);
-            out.push((Kind::DiskFilling, format!("the disk of the data directory is {used} % full; {free} are free")));
+            out.push(NewEvent::new(
+                Kind::DiskFilling,
+                format!("the disk of the data directory is {used} % full; {free} are free"),
+            ));
         }
         // Report a step again only after the usage was clearly below it.
         let rearmed = DISK_STEPS.iter().filter(|step| used + 2 >= **step).count();
         self.disk_steps = self.disk_steps.max(steps).min(rearmed);
         match self.refuses_writes.update(disk.refuses_writes, now, Duration::ZERO) {
-            Some(true) => {
+            Some(Change::Began) => {
                 let text = "this node rejects writes, because its disk is full; free some space, or delete keys and run \
                             `mainstay cluster drop-history`";
-                out.push((Kind::WritesRefused, text.to_owned()));
+                out.push(NewEvent::new(Kind::WritesRefused, text.to_owned()));
             }
-            Some(false) => out.push((Kind::WritesAccepted, "this node accepts writes again".to_owned())),
+            Some(Change::Ended) => {
+                out.push(NewEvent::new(Kind::WritesAccepted, "this node accepts writes again".to_owned()))
+            }
             None => {}
         }
     }
@@ -228,14 +286,16 @@ impl Observer {
     fn compare_findings(&mut self, s: &StatusResponse, now: Duration, out: &mut NewEvents) {
         let findings = judge_node(&facts::NodeFacts::new(s));
         let is_lag_unknown = s.archive.as_ref().is_some_and(|archive| archive.lag_unknown);
-        for (alarm, (kind, patience, began, (ended, text))) in self.findings.iter_mut().zip(FINDINGS) {
+        for (alarm, ReportedFinding { finding: kind, patience, began, ended, ended_text }) in
+            self.findings.iter_mut().zip(FINDINGS)
+        {
             if kind == status::Kind::RpoAtRisk && is_lag_unknown {
                 continue;
             }
             let found = findings.iter().find(|finding| finding.kind == kind);
             match alarm.update(found.is_some(), now, patience) {
-                Some(true) => out.extend(found.map(|finding| (began, finding.text.clone()))),
-                Some(false) => out.push((ended, text.to_owned())),
+                Some(Change::Began) => out.extend(found.map(|finding| NewEvent::new(began, finding.text.clone()))),
+                Some(Change::Ended) => out.push(NewEvent::new(ended, ended_text.to_owned())),
                 None => {}
             }
         }
@@ -245,38 +305,51 @@ impl Observer {
         for PeerStatus { node_id, connected, .. } in &s.peers {
             let missing = self.missing.entry(*node_id).or_default().update(!connected, now, MISSING_AFTER);
             match missing {
-                Some(true) => out.push((Kind::NodeLost, format!("node {node_id} is not connected to the primary"))),
-                Some(false) => out.push((Kind::NodeReturned, format!("node {node_id} is connected again"))),
+                Some(Change::Began) => {
+                    out.push(NewEvent::new(Kind::NodeLost, format!("node {node_id} is not connected to the primary")))
+                }
+                Some(Change::Ended) => {
+                    out.push(NewEvent::new(Kind::NodeReturned, format!("node {node_id} is connected again")))
+                }
                 None => {}
             }
         }
         self.missing.retain(|id, _| s.peers.iter().any(|p| p.node_id == *id));
         match self.degraded.update(s.degraded, now, Duration::ZERO) {
-            Some(true) => out.push((Kind::Degraded, "writes have fewer copies than intended".to_owned())),
-            Some(false) => out.push((Kind::DegradedEnded, "writes have all intended copies again".to_owned())),
+            Some(Change::Began) => {
+                out.push(NewEvent::new(Kind::Degraded, "writes have fewer copies than intended".to_owned()))
+            }
+            Some(Change::Ended) => {
+                out.push(NewEvent::new(Kind::DegradedEnded, "writes have all intended copies again".to_owned()))
+            }
             None => {}
         }
         if let Some(archive) = &s.archive {
-            if self.diverged.update(archive.diverged, now, Duration::ZERO) == Some(true) {
-                out.push((Kind::ArchiveDiverged, archive.last_error.clone()));
+            if self.diverged.update(archive.diverged, now, Duration::ZERO) == Some(Change::Began) {
+                out.push(NewEvent::new(Kind::ArchiveDiverged, archive.last_error.clone()));
             }
             let behind = Duration::from_millis(archive.lag_ms);
             let is_stuck = if archive.lag_unknown { self.archive.is_reported } else { behind >= ARCHIVE_STUCK_AFTER };
             match self.archive.update(is_stuck, now, Duration::ZERO) {
-                Some(true) => {
+                Some(Change::Began) => {
                     let why = if archive.last_error.is_empty() { "the upload is slow" } else { &archive.last_error };
                     let text = format!("the archive is {} s behind: {why}", behind.as_secs());
-                    out.push((Kind::ArchiveStuck, text));
+                    out.push(NewEvent::new(Kind::ArchiveStuck, text));
                 }
-                Some(false) => out.push((Kind::ArchiveRecovered, "the archive has caught up".to_owned())),
+                Some(Change::Ended) => {
+                    out.push(NewEvent::new(Kind::ArchiveRecovered, "the archive has caught up".to_owned()))
+                }
                 None => {}
             }
         }
         out.extend(
-            spares::used(&PrimaryFacts::new(&self.before), &PrimaryFacts::new(s)).map(|text| (Kind::SpareUsed, text)),
+            spares::used(&PrimaryFacts::new(&self.before), &PrimaryFacts::new(s))
+                .map(|text| NewEvent::new(Kind::SpareUsed, text)),
         );
         if self.before.role() == Role::Primary {
-            out.extend(cluster_changes(&self.before, s).into_iter().map(|text| (Kind::ClusterChanged, text)));
+            out.extend(
+                cluster_changes(&self.before, s).into_iter().map(|text| NewEvent::new(Kind::ClusterChanged, text)),
+            );
         }
     }
 }
@@ -332,7 +405,7 @@ mod tests {
     }
 
     fn kinds(events: &NewEvents) -> Vec<Kind> {
-        events.iter().map(|(kind, _)| *kind).collect()
+        events.iter().map(|event| event.kind).collect()
     }
 
     #[test]
@@ -350,7 +423,7 @@ mod tests {
         let stuck = StatusResponse { archive: Some(archive), degraded: true, ..primary(true) };
         let events = o.compare(stuck.clone(), None, at(9));
         assert_eq!(kinds(&events), [Kind::Degraded, Kind::ArchiveStuck]);
-        assert_eq!(events[1].1, "the archive is 40 s behind: denied");
+        assert_eq!(events[1].text, "the archive is 40 s behind: denied");
         assert_eq!(kinds(&o.compare(stuck, None, at(10))), []);
         let member = Member { node_id: 4, part: "voter".into(), ..Member::default() };
         let grown = StatusResponse { members: vec![member], ..primary(true) };
@@ -373,8 +446,11 @@ mod tests {
         assert_eq!(kinds(&o.compare(with(9_000, 50_000), None, at(3))), [Kind::RpoAtRisk]);
         let events = o.compare(with(0, 50_000), None, at(5));
         assert_eq!(kinds(&events), [Kind::RpoMet, Kind::RtoAtRisk]);
-        assert_eq!(events[0].1, "the RPO is no longer at risk");
-        assert_eq!(o.compare(with(0, 1), None, at(6)), [(Kind::RtoMet, "the RTO is no longer at risk".to_owned())]);
+        assert_eq!(events[0].text, "the RPO is no longer at risk");
+        assert_eq!(
+            o.compare(with(0, 1), None, at(6)),
+            [NewEvent::new(Kind::RtoMet, "the RTO is no longer at risk".to_owned())]
+        );
     }
 
     #[test]
@@ -391,7 +467,10 @@ mod tests {
         assert_eq!(kinds(&o.compare(follows(0, 1), None, at(1))), []);
         assert_eq!(kinds(&o.compare(follows(0, 1), None, at(5))), [Kind::PrimaryLost]);
         let events = o.compare(follows(1, 1), None, at(6));
-        assert_eq!(events, [(Kind::RoleChanged, "this node is a replica of node 1 now (epoch 1)".to_owned())]);
+        assert_eq!(
+            events,
+            [NewEvent::new(Kind::RoleChanged, "this node is a replica of node 1 now (epoch 1)".to_owned())]
+        );
     }
 
     #[test]

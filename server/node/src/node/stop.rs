@@ -31,14 +31,21 @@ fn at_risk(driver: &Driver) -> u64 {
     driver.store().filter(|_| fails_over).map_or(0, |s| s.durable().get().0.saturating_sub(s.committed().get().0))
 }
 
-/// Hands over to another node if this one is the primary. If that fails, returns how many records an election has already put at risk.
-pub(super) async fn hand_over(driver: &Arc<Driver>, events: &EventLog) -> Result<(), u64> {
+/// This node was the last primary, and no other one has taken over in order.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NotHandedOver {
+    /// Number of records that an election has already put at risk.
+    given_up: u64,
+}
+
+/// Hands over to another node if this one is the primary.
+pub(super) async fn hand_over(driver: &Arc<Driver>, events: &EventLog) -> Result<(), NotHandedOver> {
     let role = driver.role().borrow().clone();
     if role.role != RoleName::Primary {
         // A primary that has stepped down keeps its records until another node leads.
         let promise = driver.promise();
         let has_led = role.primary.is_none() && promise.primary.is_some_and(|primary| primary.disk == promise.disk);
-        return if has_led { Err(0) } else { Ok(()) };
+        return if has_led { Err(NotHandedOver { given_up: 0 }) } else { Ok(()) };
     }
     let end = Instant::now() + CATCH_UP_TIMEOUT;
     loop {
@@ -61,7 +68,8 @@ pub(super) async fn hand_over(driver: &Arc<Driver>, events: &EventLog) -> Result
         if at_risk(driver) == 0 || !may_succeed || Instant::now() >= end {
             tracing::info!(why, "stopping without handing over");
             // Under a new primary, this node cuts them from its log, so they cannot be counted later.
-            return Err(if driver.role().borrow().primary.is_some() && !leads { before } else { 0 });
+            let has_new_primary = driver.role().borrow().primary.is_some() && !leads;
+            return Err(NotHandedOver { given_up: if has_new_primary { before } else { 0 } });
         }
         sleep(RETRY_PAUSE).await;
     }
@@ -86,7 +94,10 @@ async fn until_applied(driver: &Driver, epoch: Epoch, lsn: Lsn) {
 }
 
 /// Fails if the last primary has stopped with acknowledged writes that a failover can lose.
-pub(super) async fn check_left_behind(driver: &Driver, given_up: u64) -> anyhow::Result<()> {
+pub(super) async fn check_left_behind(
+    driver: &Driver,
+    NotHandedOver { given_up }: NotHandedOver,
+) -> anyhow::Result<()> {
     let mut records = at_risk(driver);
     // An epoch begins with records that no client has written.
     if let Some(store) = driver.store().filter(|_| records > 0) {

@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt};
 use mainstay_proto::v1;
 
 use super::GrpcTransport;
-use crate::host::{BackupProgress, IdentifyError, PeerClient, PeerIdentity, StopAnswer, StopNotice};
+use crate::host::{BackupProgress, IdentifyError, NO_EVENTS, PeerClient, PeerIdentity, StopAnswer, StopNotice};
 use crate::net::{AdminToken, ChannelPool, Tls};
 
 /// Connections to the other nodes. Replication has its own ones, because they must belong to its runtime.
@@ -39,7 +39,7 @@ impl PeerClient for GrpcPeers {
     }
 
     async fn diagnose(&self, addr: &str) -> anyhow::Result<v1::DiagnoseResponse> {
-        let request = v1::DiagnoseRequest { events_since_us: u64::MAX };
+        let request = v1::DiagnoseRequest { events_since_us: NO_EVENTS };
         Ok(self.to_client_ports.admin(addr)?.diagnose(request).await?.into_inner())
     }
 

@@ -27,8 +27,10 @@ const STREAMS_MAX: usize = 64;
 /// Time between the end of a stream and the next attempt to open one.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// A message, and when it was queued.
-type QueuedLetter = (Instant, Letter);
+struct QueuedLetter {
+    letter: Letter,
+    queued_at: Instant,
+}
 
 /// The queue for each address, or `None` while its stream is being opened or has just ended.
 #[derive(Debug, Default)]
@@ -38,7 +40,10 @@ impl LetterStreams {
     /// Sends a message if a stream is open and has room. Otherwise, returns it.
     pub(super) fn offer(&self, addr: &str, letter: Letter) -> Option<Letter> {
         match self.0.lock().get(addr) {
-            Some(Some(queue)) => queue.try_send((Instant::now(), letter)).err().map(|refused| refused.into_inner().1),
+            Some(Some(queue)) => {
+                let sent = queue.try_send(QueuedLetter { letter, queued_at: Instant::now() });
+                sent.err().map(|refused| refused.into_inner().letter)
+            }
             _ => Some(letter),
         }
     }
@@ -88,7 +93,8 @@ impl LetterStreams {
 
 /// Returns the messages that have not waited too long.
 fn fresh(waiting: mpsc::Receiver<QueuedLetter>) -> impl Stream<Item = Letter> {
-    ReceiverStream::new(waiting).filter_map(|(queued, letter)| (queued.elapsed() < SEND_TIMEOUT).then_some(letter))
+    ReceiverStream::new(waiting)
+        .filter_map(|QueuedLetter { letter, queued_at }| (queued_at.elapsed() < SEND_TIMEOUT).then_some(letter))
 }
 
 #[cfg(test)]

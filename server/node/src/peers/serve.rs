@@ -6,15 +6,15 @@ use std::time::Duration;
 use mainstay_backup::RateLimiter;
 use mainstay_proto::v1;
 use mainstay_proto::v1::peer_server::Peer;
-use mainstay_replication::core::{Envelope, Message};
-use mainstay_replication::driver::{CheckpointPart, Driver, SenderInfo};
+use mainstay_replication::core::Message;
+use mainstay_replication::driver::{CheckpointPart, Driver};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::wire;
+use super::wire::{self, DecodedLetter};
 use crate::admin::Node;
 use crate::host::PeerIdentity;
 
@@ -38,12 +38,12 @@ fn malformed(e: impl ToString) -> Status {
 }
 
 impl PeerApi {
-    fn receive(&self, letter: Envelope, sender: SenderInfo) {
+    fn receive(&self, DecodedLetter { envelope, sender }: DecodedLetter) {
         // The joiner learns the reason from `identify`. All other messages pass, because the checks for a second cluster need them.
-        if matches!(letter.message, Message::Join { .. }) && self.node.refuses_joiners() {
+        if matches!(envelope.message, Message::Join { .. }) && self.node.refuses_joiners() {
             return;
         }
-        self.driver.receive(letter, sender);
+        self.driver.receive(envelope, sender);
     }
 }
 
@@ -54,8 +54,8 @@ impl Peer for PeerApi {
     type FetchCheckpointStream = BoxStream<v1::CheckpointChunk>;
 
     async fn deliver(&self, request: Request<v1::Letter>) -> Result<Response<v1::Delivered>, Status> {
-        let (letter, sender) = wire::decode_envelope(request.into_inner()).map_err(malformed)?;
-        self.receive(letter, sender);
+        let letter = wire::decode_envelope(request.into_inner()).map_err(malformed)?;
+        self.receive(letter);
         Ok(Response::new(v1::Delivered {}))
     }
 
@@ -66,7 +66,7 @@ impl Peer for PeerApi {
         let api = self.clone();
         let errors = request.into_inner().filter_map(move |letter| {
             match letter.map(wire::decode_envelope) {
-                Ok(Ok((letter, sender))) => api.receive(letter, sender),
+                Ok(Ok(letter)) => api.receive(letter),
                 // A newer node may have more kinds of messages.
                 Ok(Err(error)) => tracing::debug!(%error, "ignored a message from a node"),
                 Err(status) => return Some(Err(status)),

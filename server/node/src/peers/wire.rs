@@ -224,7 +224,13 @@ pub(super) fn encode_envelope(letter: &Envelope, sender: SenderInfo) -> v1::Lett
     }
 }
 
-pub(super) fn decode_envelope(letter: v1::Letter) -> DecodeResult<(Envelope, SenderInfo)> {
+/// A message of the core, and what its sender says about itself.
+pub(super) struct DecodedLetter {
+    pub(super) envelope: Envelope,
+    pub(super) sender: SenderInfo,
+}
+
+pub(super) fn decode_envelope(letter: v1::Letter) -> DecodeResult<DecodedLetter> {
     use v1::letter::Message as Wire;
     let message = match letter.message.ok_or(MalformedMessage("empty message"))? {
         Wire::Probe(_) => Message::Probe,
@@ -276,7 +282,7 @@ pub(super) fn decode_envelope(letter: v1::Letter) -> DecodeResult<(Envelope, Sen
         to: (letter.to_disk != 0).then_some(DiskId(letter.to_disk)),
         message,
     };
-    Ok((envelope, sender))
+    Ok(DecodedLetter { envelope, sender })
 }
 
 fn encode_position(p: &Position) -> v1::LogPosition {

@@ -33,7 +33,7 @@ use crate::net::{AdminToken, Tls};
 use crate::node::{LaunchOptions, LifecycleStage, NodeExit, RestartReason, RunningNode, heal};
 use crate::peers::{GrpcPeers, GrpcTransport};
 use crate::protocols::links::follow_links;
-use ports::{HttpPort, bind_and_lock};
+use ports::{HttpPort, PortsAndLock, ReadyLinePorts, bind_and_lock};
 pub use ports::{PORTS, PortEntry};
 use servers::ServerContext;
 
@@ -163,7 +163,7 @@ impl Shell {
         if opened.transpose()?.is_none() {
             return Ok(NodeExit::Stopped);
         }
-        let (listeners, _lock) = bind_and_lock(config, &host.env, http).await?;
+        let PortsAndLock { listeners, lock: _lock } = bind_and_lock(config, &host.env, http).await?;
         let peers_runtime = PeersRuntime::start().context("cannot start threads")?;
         let launch = LaunchOptions {
             transport: Arc::new(GrpcTransport::new(tls.clone())),
@@ -248,11 +248,11 @@ fn activity(node: &Node, driver: &Driver) -> Option<String> {
     Some(trouble.map_or_else(|| activity.clone(), |trouble| format!("{activity} ({trouble})")))
 }
 
-/// Tells scripts and tests that the node is ready. Some ports stand before the role, and the others after it.
-fn print_ready_line(driver: &Driver, (before, after): &(String, String)) {
+/// Tells scripts and tests that the node is ready.
+fn print_ready_line(driver: &Driver, ReadyLinePorts { before_role, after_role }: &ReadyLinePorts) {
     let id = driver.me().0;
     let role = driver.role().borrow().clone();
-    let line = format!("ready node={id}{before} role={} epoch={}{after}", role.role.as_str(), role.epoch);
+    let line = format!("ready node={id}{before_role} role={} epoch={}{after_role}", role.role.as_str(), role.epoch);
     let mut out = std::io::stdout().lock();
     // Ignore errors: standard output may be closed.
     let _ = writeln!(out, "{line}").and_then(|()| out.flush());

@@ -142,9 +142,30 @@ impl HttpPort {
     }
 }
 
+/// A port whose socket is bound.
+pub(super) struct OpenPort {
+    pub(super) entry: &'static PortEntry,
+    addr: SocketAddr,
+    pub(super) socket: std::net::TcpListener,
+}
+
+/// The ports as the ready line names them. Each one starts with a space.
+pub(super) struct ReadyLinePorts {
+    /// The ports that every node has.
+    pub(super) before_role: String,
+    pub(super) after_role: String,
+}
+
+/// What a node holds so that no other process can use it.
+pub(super) struct PortsAndLock {
+    pub(super) listeners: Listeners,
+    /// The lock on the data directory.
+    pub(super) lock: Box<dyn LockGuard>,
+}
+
 /// The open ports of a node, in the order of [`PORTS`].
 pub(super) struct Listeners {
-    pub(super) open: Vec<(&'static PortEntry, SocketAddr, std::net::TcpListener)>,
+    pub(super) open: Vec<OpenPort>,
     pub(super) client_addr: SocketAddr,
     pub(super) peer_addr: SocketAddr,
 }
@@ -158,16 +179,18 @@ impl Listeners {
     pub(super) fn addresses(&self, config: &Config) -> PortUrls {
         let announced = self.announced(config);
         let secure = if config.tls.is_some() { "s" } else { "" };
-        let urls = self.open.iter().filter_map(|(entry, addr, _)| {
-            Some((entry.name().to_owned(), Some(format!("{}{secure}://{}", entry.scheme?, announced.other(*addr)))))
+        let urls = self.open.iter().filter_map(|OpenPort { entry, addr, .. }| {
+            let scheme = entry.scheme?;
+            let url = format!("{scheme}{secure}://{}", announced.other(*addr));
+            Some((entry.name().to_owned(), Some(url)))
         });
         PortUrls(urls.collect())
     }
 
-    /// Returns the ports for the ready line: those of every node, and the others. Each one starts with a space.
-    pub(super) fn describe(&self) -> (String, String) {
-        let mut ports = self.open.iter().map(|(entry, addr, _)| format!(" {}={addr}", entry.name()));
-        (ports.by_ref().take(3).collect(), ports.collect())
+    pub(super) fn describe(&self) -> ReadyLinePorts {
+        let mut ports = self.open.iter().map(|port| format!(" {}={}", port.entry.name(), port.addr));
+        let before_role = ports.by_ref().take(3).collect();
+        ReadyLinePorts { before_role, after_role: ports.collect() }
     }
 }
 
@@ -175,23 +198,19 @@ async fn bind(config: &Config, mut http: Option<HttpPort>) -> anyhow::Result<Lis
     let mut open = Vec::new();
     for entry in PORTS {
         if let Some(HttpPort { socket, .. }) = http.take_if(|_| entry.setting == HTTP) {
-            open.push((entry, socket.local_addr()?, socket));
+            open.push(OpenPort { entry, addr: socket.local_addr()?, socket });
         } else if let Some(socket) = entry.bind(config).await? {
-            open.push((entry, socket.local_addr()?, socket.into_std()?));
+            open.push(OpenPort { entry, addr: socket.local_addr()?, socket: socket.into_std()? });
         }
     }
-    let [(_, client_addr, _), (_, peer_addr, _), ..] = open[..] else {
+    let [OpenPort { addr: client_addr, .. }, OpenPort { addr: peer_addr, .. }, ..] = open[..] else {
         anyhow::bail!("a node needs a port for clients and one for peers");
     };
     Ok(Listeners { open, client_addr, peer_addr })
 }
 
 /// Binds the ports, except `http` if that is open already, and locks the data directory.
-pub(super) async fn bind_and_lock(
-    config: &Config,
-    env: &Env,
-    http: Option<HttpPort>,
-) -> anyhow::Result<(Listeners, Box<dyn LockGuard>)> {
+pub(super) async fn bind_and_lock(config: &Config, env: &Env, http: Option<HttpPort>) -> anyhow::Result<PortsAndLock> {
     // Check the directory lock before binding the ports, so that starting a node twice reports "directory in use" and not
     // "address in use". Create the directory only after the ports are bound.
     let is_in_use = |e: &anyhow::Error| matches!(e.downcast_ref(), Some(mainstay_engine::Error::InUse(_)));
@@ -205,5 +224,5 @@ pub(super) async fn bind_and_lock(
         Some(lock) => lock,
         None => take_lock().await?,
     };
-    Ok((listeners, lock))
+    Ok(PortsAndLock { listeners, lock })
 }

@@ -22,7 +22,7 @@ use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthService;
 
 use super::http;
-use super::ports::Listeners;
+use super::ports::{Listeners, OpenPort};
 use crate::access::{AccessGate, AccountManager};
 use crate::admin::Node;
 use crate::config::Config;
@@ -128,7 +128,7 @@ impl ServerContext {
         let gate = self.gate.clone();
         let following = self.end.clone().run_until_cancelled_owned(async move { gate.follow_users().await });
         let mut tasks = vec![tokio::spawn(following.map(drop))];
-        for (entry, _, socket) in listeners.open {
+        for OpenPort { entry, socket, .. } in listeners.open {
             let _entered = entry.port.is_for_nodes.then(|| peers.enter());
             let limiter = match entry.port.is_for_nodes {
                 true => ConnectionLimiter::new(PEER_CONNECTIONS, Limit::PeerConnections),

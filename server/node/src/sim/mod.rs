@@ -87,8 +87,8 @@ fn random_disasters_are_survived_and_judged_truly() {
     let mut time = Duration::ZERO;
     for seed in seeds::chosen(1..=FIXED_SEEDS) {
         let outcome = run(seed, random::story);
-        count = count + 1;
-        time = time + outcome.time;
+        count += 1;
+        time += outcome.time;
         seeds::passed(seed, outcome.result());
     }
     println!("{count} stories of {} simulated seconds", time.as_secs());

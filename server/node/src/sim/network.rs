@@ -22,7 +22,9 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::world::{LiveNode, World};
 use super::{ms, secs};
-use crate::host::{BackupProgress, IdentifyError, PeerClient, PeerIdentity, RepositoryOpener, StopAnswer, StopNotice};
+use crate::host::{
+    BackupProgress, IdentifyError, NO_EVENTS, PeerClient, PeerIdentity, RepositoryOpener, StopAnswer, StopNotice,
+};
 
 const LATENCY_MAX: Duration = ms(2);
 /// After this time without an answer, a connection is given up.
@@ -154,7 +156,7 @@ impl PeerClient for Network {
     }
 
     async fn diagnose(&self, addr: &str) -> anyhow::Result<v1::DiagnoseResponse> {
-        self.call(addr, async |to| to.node.diagnosis(u64::MAX).await).await
+        self.call(addr, async |to| to.node.diagnosis(NO_EVENTS).await).await
     }
 
     async fn create_backup(&self, addr: &str) -> anyhow::Result<BackupProgress> {
