@@ -46,6 +46,7 @@ impl<'a> RunningNode<'a> {
         //    fetched. Nothing here waits for the repository.
         let remote = RemoteTables::open(&host.env, &config.data, connect)?;
         if let Some(point) = installed.old_point.filter(|_| remote.is_none()) {
+            // The transfer has brought all tables, so the repository need not keep the old ones for this node.
             spawn(point.remove());
         }
         let fetching = remote.as_ref().map(RemoteTables::fetch);
