@@ -16,7 +16,8 @@ var (
 
 // An Error describes a failed call. If the call's context has ended, the Error also wraps the context's error.
 type Error struct {
-	Code      string `json:"code"` // a node's error code, or TIMEOUT, CANCELED, CLOSED or CONNECTION
+	Code      string `json:"code"`   // a node's error code, or TIMEOUT, CANCELED, CLOSED or CONNECTION
+	Reason    string `json:"reason"` // tells apart the causes of one code, such as "user_suspended"; usually empty
 	Message   string `json:"error"`
 	Condition int    `json:"condition"` // with ErrConditionFailed: the index of the condition
 	Version   uint64 `json:"version"`   // with ErrConditionFailed: the version of its key, or 0 if that is missing

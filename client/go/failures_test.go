@@ -33,6 +33,25 @@ func TestAWriteIsExecutedOnce(t *testing.T) {
 	}
 }
 
+func TestAnErrorHasTheReasonOfTheNode(t *testing.T) {
+	t.Parallel()
+	proxy := startProxy(t, startNode(t))
+	db := connect(t, proxy.endpoint)
+	for reason, body := range map[string]string{
+		"user_suspended": `{"code": "UNAUTHENTICATED", "reason": "user_suspended", "error": "the user is suspended"}`,
+		"":               `{"code": "UNAUTHENTICATED", "error": "the token does not exist"}`,
+	} {
+		proxy.next("/v1/batch", func(e exchange) {
+			e.writer.Header().Set("mainstay-cluster", "a/1/1")
+			http.Error(e.writer, body, http.StatusUnauthorized)
+		})
+		_, err := db.Put(t.Context(), "a", nil)
+		equal(t, refusedWith(err, "UNAUTHENTICATED"), true)
+		failure, _ := errors.AsType[*Error](err)
+		equal(t, failure.Reason, reason)
+	}
+}
+
 func TestADelayedAttemptIsNotExecutedAfterARefusal(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()

@@ -2,7 +2,7 @@
 //!
 //! A write that may have been executed must never be reported as not executed.
 
-use mainstay_proto::typed::ErrorKind;
+use mainstay_proto::typed::{ErrorKind, ErrorReason};
 use mainstay_proto::v1::{CurrentKey, ErrorDetail};
 use prost::Message;
 use tonic::{Code, Status};
@@ -30,6 +30,7 @@ pub enum ErrorClass {
 pub struct Error {
     class: ErrorClass,
     code: String,
+    reason: Option<ErrorReason>,
     message: String,
     primary: Option<String>,
     epoch: u64,
@@ -59,7 +60,15 @@ impl From<CurrentKey> for Current {
 
 impl Error {
     pub(crate) fn new(class: ErrorClass, code: &str, message: impl Into<String>) -> Self {
-        Self { class, code: code.to_owned(), message: message.into(), primary: None, epoch: 0, current: None }
+        Self {
+            class,
+            code: code.to_owned(),
+            reason: None,
+            message: message.into(),
+            primary: None,
+            epoch: 0,
+            current: None,
+        }
     }
 
     /// Tells whether the call was executed, and whether you can retry it.
@@ -78,6 +87,12 @@ impl Error {
     #[must_use]
     pub fn code(&self) -> &str {
         &self.code
+    }
+
+    /// Tells apart the causes of one [code](Error::code), where a program must act on the difference. Most errors have no reason.
+    #[must_use]
+    pub const fn reason(&self) -> Option<ErrorReason> {
+        self.reason
     }
 
     /// Returns the state of the key whose condition was not met, if the code is `CONDITION_FAILED`. With it, you can try
@@ -123,10 +138,11 @@ impl Error {
                 // A newer server may send an unknown class. Treat it as an unknown outcome, which is always safe.
                 _ => ErrorClass::Indeterminate,
             };
+            let reason = (!detail.reason.is_empty()).then(|| detail.reason.as_str().into());
             let primary = (!detail.primary.is_empty()).then_some(detail.primary);
             let message = status.message().to_owned();
             let current = detail.current.map(|key| Box::new(key.into()));
-            return Self { class, code: detail.code, message, primary, epoch: detail.epoch, current };
+            return Self { class, code: detail.code, reason, message, primary, epoch: detail.epoch, current };
         }
         if let Some(error) = Self::rejected(endpoint, status) {
             return error;
@@ -233,4 +249,27 @@ pub(crate) fn is_connect_error(status: &Status) -> bool {
 /// Whether the connection closed while the call was still waiting to be sent, which hyper reports as canceled.
 fn was_closed(status: &Status) -> bool {
     causes(status).any(|e| e.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_is_absent_known_or_unknown() {
+        let reason = |word: &str| {
+            let detail = ErrorDetail { code: "UNAUTHENTICATED".into(), reason: word.into(), ..ErrorDetail::default() };
+            let status = Status::with_details(Code::Unauthenticated, "refused", detail.encode_to_vec().into());
+            Error::from_status("node", &status, false).reason()
+        };
+        assert_eq!(reason(""), None);
+        assert_eq!(reason("user_suspended"), Some(ErrorReason::UserSuspended));
+        assert_eq!(reason("of_a_later_release"), Some(ErrorReason::Unknown));
+    }
+
+    /// The result of each call has room for an error, and is copied several times.
+    #[test]
+    fn an_error_is_small() {
+        assert!(size_of::<Error>() <= 96);
+    }
 }

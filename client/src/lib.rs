@@ -52,7 +52,7 @@
 //! | [`Indeterminate`](ErrorClass::Indeterminate) | unknown: timed out without a response | read the keys and decide |
 //! | [`NeverRetry`](ErrorClass::NeverRetry) | no, and the same call would fail again | change the call |
 //!
-//! [`Error::kind`] gives the reason, such as [`ErrorKind::ConditionFailed`].
+//! [`Error::kind`] gives the cause, such as [`ErrorKind::ConditionFailed`]. [`Error::reason`] tells apart the causes of one kind.
 //!
 //! The structs that are generated from the protocol, such as [`StatusResponse`], can gain fields. So build them with
 //! `..Default::default()`, and match them with `..`.
@@ -119,7 +119,9 @@ pub use fallback::Side;
 pub use history::History;
 pub use lease::Lease;
 pub use lock::Lock;
-pub use mainstay_proto::typed::{ErrorKind, Level, LinkState, Mode, Part, ReplicaState, Role, UserRole};
+pub use mainstay_proto::typed::{
+    ErrorKind, ErrorReason, Level, LinkState, Mode, Part, ProblemKind, ReplicaState, Role, UserRole,
+};
 pub use mainstay_proto::v1::{BusyCaller, BusyKey, Rates, SlowRequest, TrafficResponse};
 pub use mainstay_proto::v1::{ChildUsage, LogReader, UsageRequest, UsageResponse};
 pub use mainstay_proto::v1::{
@@ -128,7 +130,8 @@ pub use mainstay_proto::v1::{
 pub use mainstay_proto::v1::{CorrectTimeResponse, Quota, RecordDrillRequest, SetQuotaRequest};
 pub use mainstay_proto::v1::{
     CreateBackupProgress, CreateTokenResponse, DamagedTable, HistoryResponse, KeyChange, ListDamageResponse,
-    ListUsersResponse, LostWrites, MaxLag, Member, PromoteResponse, RepairTableResponse, ScrubProgress, StatusResponse,
+    ListUsersResponse, LostWrites, MaxLag, Member, Problem, PromoteResponse, RepairTableResponse, ScrubProgress,
+    StatusResponse,
 };
 pub use nodes::Limits;
 pub use read::{Consistency, Entries, Entry, Read, ReadOptions, Scan};

@@ -4,7 +4,7 @@
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
 
-use mainstay_client::ErrorClass;
+use mainstay_client::{ErrorClass, ErrorReason};
 use mainstay_node::codes::{Code, Exit};
 use mainstay_node::config::ConfigError;
 use mainstay_status::format::escape;
@@ -63,7 +63,7 @@ fn next_step(e: &mainstay_client::Error) -> Option<&'static str> {
     match e.code() {
         "CIRCUIT_OPEN" => Some("`mainstay status` shows whether the node has a problem; otherwise try again shortly"),
         // These messages have their own advice, and a certificate would not help.
-        "UNAUTHENTICATED" if e.to_string().contains("the user is suspended") => None,
+        "UNAUTHENTICATED" if e.reason() == Some(ErrorReason::UserSuspended) => None,
         "TLS"
             if ["the port for clients", "without certificates"].iter().any(|advice| e.to_string().contains(advice)) =>
         {

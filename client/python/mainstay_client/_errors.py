@@ -24,12 +24,16 @@ _TLS_ADVICE = {
 
 
 class Error(Exception):
-    """A failed call. The subclass tells whether it was executed, and `code` why it failed, such as `NOT_PRIMARY`."""
+    """A failed call. The subclass tells whether it was executed, and `code` why it failed, such as `NOT_PRIMARY`.
 
-    # The default lets `pickle` pass an error to another process.
-    def __init__(self, message: str, code: str = "") -> None:
+    `reason` tells apart the causes of one code, such as `user_suspended` for `UNAUTHENTICATED`. It is usually `None`.
+    """
+
+    # The defaults let `pickle` pass an error to another process.
+    def __init__(self, message: str, code: str = "", reason: str | None = None) -> None:
         super().__init__(message)
         self.code = code
+        self.reason = reason
 
 
 class NotExecuted(Error):
@@ -94,15 +98,16 @@ def _detail(status: grpc.RpcError) -> kv.ErrorDetail | None:
 
 
 def from_detail(text: str, detail: kv.ErrorDetail) -> Error:
+    reason = detail.reason or None
     if detail.code == "CONDITION_FAILED":
-        error = ConditionFailed(text, detail.code)
+        error = ConditionFailed(text, detail.code, reason)
         if detail.HasField("current"):
             key = detail.current
             error.current = Current(key.condition, key.version or None, key.value if key.HasField("value") else None)
         return error
     # A newer node may send another class. An unknown outcome is always safe.
     classes = {"not_executed": NotExecuted, "never_retry": NeverRetry}
-    return classes.get(getattr(detail, "class"), Indeterminate)(text, detail.code)
+    return classes.get(getattr(detail, "class"), Indeterminate)(text, detail.code, reason)
 
 
 def unanswered(what: str, code: str, *, writes: bool) -> Error:
@@ -123,7 +128,7 @@ def combine(earlier: Error | None, later: Error) -> Error:
         if isinstance(later, NotExecuted):
             return earlier
         if isinstance(later, NeverRetry) and later.code not in _FINAL:
-            return Indeterminate(f"{earlier}; a later attempt was refused: {later}", earlier.code)
+            return Indeterminate(f"{earlier}; a later attempt was refused: {later}", earlier.code, earlier.reason)
     if earlier is not None and later.code == "TIMEOUT":
-        return type(later)(f"{later}; the previous attempt failed: {earlier}", later.code)
+        return type(later)(f"{later}; the previous attempt failed: {earlier}", later.code, later.reason)
     return later

@@ -126,7 +126,7 @@ class Locker:
                 return None
             except Indeterminate as error:
                 text = f"the lock {self._key!r} was not taken, and a claim on its way ends with its lease: {error}"
-                raise NotExecuted(text, error.code) from None
+                raise NotExecuted(text, error.code, error.reason) from None
             except NeverRetry as error:
                 if error.code != "LEASE_GONE":
                     raise

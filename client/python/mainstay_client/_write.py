@@ -211,7 +211,7 @@ async def execute(
         sessions.note_unknown()
         if isinstance(error, Indeterminate) and error.code == "TIMEOUT" and ack in ("replicated", "archived"):
             note = f"the write may be committed, but not {ack} yet; `mainstay status` shows what is behind"
-            raise Indeterminate(f"{error}; {note}", error.code) from None
+            raise Indeterminate(f"{error}; {note}", error.code, error.reason) from None
         raise
     finally:
         sessions.give_back(session)

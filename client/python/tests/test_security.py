@@ -1,6 +1,7 @@
 """TLS, tokens, and the variables of the command line."""
 
 import os
+import pickle
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -58,7 +59,37 @@ def test_a_token_has_the_rights_of_its_user(
         assert token.strip() not in repr(db)
     with connect(node.endpoint, tls=Tls(certs / "ca.crt"), token="wrong") as db, pytest.raises(NeverRetry) as error:
         db.get("app/1")
-    assert error.value.code == "UNAUTHENTICATED"
+    assert (error.value.code, error.value.reason) == ("UNAUTHENTICATED", None)
+
+
+def test_a_user_is_suspended_after_a_restore(connect: Connect, certs: Path, tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1, "--tls-cert", certs / "node1.crt")
+    (node,) = cluster.nodes
+    admin = ["--endpoints", node.endpoint, "--tls-cert", certs / "alice.crt", "--timeout", f"{TIMEOUT}s"]
+    try:
+        node.start()
+        mainstay("user", "create", "app", "--role", "read-write", *admin)
+        token = mainstay("user", "token", "app", *admin)
+        mainstay("backup", "create", *admin)
+        with connect(node.endpoint, tls=Tls(certs / "ca.crt"), token=token, timeout=TIMEOUT) as db:
+            db.put("a", "1", ack="archived")
+        node.kill()
+        shutil.rmtree(node.data)
+        mainstay("restore", "--repository", cluster.repository, "--to-latest", "--data", node.data)
+        node.args.append("--take-over")
+        node.start()
+        # A write of the administrator waits until the node is the primary.
+        mainstay("put", "b", "1", *admin)
+
+        with connect(node.endpoint, tls=Tls(certs / "ca.crt"), token=token, timeout=TIMEOUT) as db:
+            with pytest.raises(NeverRetry, match="the user is suspended") as error:
+                db.get("a")
+            assert (error.value.code, error.value.reason) == ("UNAUTHENTICATED", "user_suspended")
+            assert pickle.loads(pickle.dumps(error.value)).reason == "user_suspended"
+            mainstay("user", "confirm", "--yes", *admin)
+            assert db.get("a")
+    finally:
+        cluster.kill()
 
 
 def test_the_variables_of_the_command_line_apply(

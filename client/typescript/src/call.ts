@@ -140,8 +140,8 @@ class Call {
   }
 
   #reject(error: NotExecuted): void {
-    const { code, message, cause } = error;
-    const unknown = () => new Indeterminate(code, `the write may have been executed: ${message}`, { cause });
+    const { code, reason, message, cause } = error;
+    const unknown = () => new Indeterminate(code, `the write may have been executed: ${message}`, { cause, reason });
     this.#result.reject(this.#doubts.length > 0 ? unknown() : error);
     this.#endAttempts();
   }

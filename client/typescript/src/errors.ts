@@ -2,11 +2,14 @@
 export class MainstayError extends Error {
   /** A node's error code, or TIMEOUT, CANCELED, CLOSED or CONNECTION. */
   readonly code: string;
+  /** Tells apart the causes of one code, such as `user_suspended` for UNAUTHENTICATED. Most errors have no reason. */
+  readonly reason: string | undefined;
 
-  constructor(code: string, message: string, options?: ErrorOptions) {
+  constructor(code: string, message: string, options?: ErrorOptions & { reason?: string | undefined }) {
     super(message, options);
     this.name = new.target.name;
     this.code = code;
+    this.reason = options?.reason;
   }
 }
 
@@ -27,11 +30,11 @@ export class ConditionFailed extends NotExecuted {
 /** Returns the failure that a node has described in JSON, or `undefined` if the text is something else. */
 export function parseFailure(text: string): NotExecuted | undefined {
   try {
-    const { code, error, condition, version } = JSON.parse(text) as Record<string, string | undefined>;
+    const { code, reason, error, condition, version } = JSON.parse(text) as Record<string, string | undefined>;
     if (code === "CONDITION_FAILED") {
-      return Object.assign(new ConditionFailed(code, String(error)), { condition, version });
+      return Object.assign(new ConditionFailed(code, String(error), { reason }), { condition, version });
     }
-    return typeof code === "string" ? new NotExecuted(code, String(error)) : undefined;
+    return typeof code === "string" ? new NotExecuted(code, String(error), { reason }) : undefined;
   } catch {
     return undefined;
   }

@@ -46,7 +46,9 @@ async function take(cluster: Cluster, key: Bytes, ttlMs: number, options: CallOp
     } catch (error) {
       void release();
       // A claim with an unknown outcome ends with its lease.
-      if (error instanceof Indeterminate) throw new NotExecuted(error.code, "the lock was not taken", { cause: error });
+      if (error instanceof Indeterminate) {
+        throw new NotExecuted(error.code, "the lock was not taken", { cause: error, reason: error.reason });
+      }
       if (!refusedWith(error, "LEASE_GONE")) throw error;
     }
   }

@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { createInterface } from "node:readline";
 import { test } from "node:test";
 import { setTimeout } from "node:timers/promises";
+import { parseFailure } from "../src/errors.ts";
 import type { Exchange, Rule } from "./nodes.ts";
 import { command, connect, describe, loseResponse, pass, scratch, startNode, startProxy, staySilent } from "./nodes.ts";
 
@@ -19,6 +20,13 @@ test("a write is executed once", async (t) => {
     proxy.rules["/v1/batch"] = [fault, fault];
     assert.equal(await db.increment("n"), n + 1);
   }
+});
+
+test("an error has the reason of the node", () => {
+  const suspended = parseFailure('{"code": "UNAUTHENTICATED", "reason": "user_suspended", "error": "the user is suspended"}');
+  assert.deepEqual([suspended?.code, suspended?.reason], ["UNAUTHENTICATED", "user_suspended"]);
+  const unknown = parseFailure('{"code": "UNAUTHENTICATED", "error": "the token does not exist"}');
+  assert.deepEqual([unknown?.code, unknown?.reason], ["UNAUTHENTICATED", undefined]);
 });
 
 test("a delayed attempt is not executed after a refusal", async (t) => {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::support::api::Api;
 use crate::support::web::secure;
 use crate::support::{BINARY, Cluster, Scratch, TestNode, check_refusal, mainstay, succeed, system, tls, until};
-use mainstay_client::{Client, Condition, Error, ErrorClass, Operation, ReadOptions, Scan, Tls, Write};
+use mainstay_client::{Client, Condition, Error, ErrorClass, ErrorReason, Operation, ReadOptions, Scan, Tls, Write};
 
 /// A node with TLS, its administrator, and its CA.
 struct Place {
@@ -384,8 +384,11 @@ async fn a_restore_suspends_users_until_they_are_confirmed() {
     place.node.start();
     until("a primary", || place.admin.get("key"), Result::is_ok).await.unwrap();
     refused("a user after a restore", "UNAUTHENTICATED", app.get("key").await);
-    // The guides tell programs to look for this text.
-    assert!(app.get("key").await.unwrap_err().to_string().contains("the user is suspended"));
+    // The manual promises these words, too, because older programs look for them.
+    let error = app.get("key").await.unwrap_err();
+    assert!(error.to_string().contains("the user is suspended"), "{error}");
+    assert_eq!(error.reason(), Some(ErrorReason::UserSuspended));
+    assert_eq!(place.client(Some("mainstay_0")).get("key").await.unwrap_err().reason(), None);
     assert!(place.run(&["user", "list"]).contains("suspended"));
     // The write of an administrator does not end the outage.
     place.admin.put("test", "1").await.unwrap();
@@ -440,6 +443,16 @@ async fn a_suspended_monitor_reads_only_the_metrics_and_sees_no_caller() {
     for path in ["/v1/cluster", "/v1/events", "/v1/trend", "/v1/backups", "/v1/kv/key", "/metrics/../v1/cluster"] {
         assert_eq!(http(&place, path, Some(&monitor)), 401, "{path}");
     }
+    let refusal = |token: &str| -> serde_json::Value {
+        let authorization = format!("authorization: Bearer {token}");
+        let headers = [authorization.as_str(), "host: node"];
+        let (_, body) = secure(&place.node.http, &place.certs, None, "GET /v1/kv/key", &headers, "");
+        serde_json::from_str(&body).expect(&body)
+    };
+    let suspended = refusal(&monitor);
+    assert!(suspended["code"] == "UNAUTHENTICATED" && suspended["reason"] == "user_suspended", "{suspended}");
+    assert!(suspended["error"].as_str().unwrap().contains("the user is suspended"), "{suspended}");
+    assert_eq!(refusal("mainstay_0").get("reason"), None);
     refused("the status", "UNAUTHENTICATED", place.client(Some(&monitor)).status(&place.node.client).await);
     for token in others.iter().map(|token| Some(token.as_str())).chain([None]) {
         assert_eq!(http(&place, "/metrics", token), 401);

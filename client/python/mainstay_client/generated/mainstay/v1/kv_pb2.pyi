@@ -431,19 +431,21 @@ class WatchEvent(_message.Message):
     def __init__(self, lsn: _Optional[int] = ..., epoch: _Optional[int] = ..., commit_ts_us: _Optional[int] = ..., operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ..., history: _Optional[bytes] = ..., is_expiry: bool = ...) -> None: ...
 
 class ErrorDetail(_message.Message):
-    __slots__ = ("code", "primary", "epoch", "current", "message")
+    __slots__ = ("code", "primary", "epoch", "current", "message", "reason")
     CODE_FIELD_NUMBER: _ClassVar[int]
     CLASS_FIELD_NUMBER: _ClassVar[int]
     PRIMARY_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     code: str
     primary: str
     epoch: int
     current: CurrentKey
     message: str
-    def __init__(self, code: _Optional[str] = ..., primary: _Optional[str] = ..., epoch: _Optional[int] = ..., current: _Optional[_Union[CurrentKey, _Mapping]] = ..., message: _Optional[str] = ..., **kwargs) -> None: ...
+    reason: str
+    def __init__(self, code: _Optional[str] = ..., primary: _Optional[str] = ..., epoch: _Optional[int] = ..., current: _Optional[_Union[CurrentKey, _Mapping]] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ..., **kwargs) -> None: ...
 
 class CurrentKey(_message.Message):
     __slots__ = ("condition", "version", "value")
