@@ -7,7 +7,7 @@ use mainstay_proto::v1::{CurrentKey, ErrorDetail};
 use prost::Message;
 use tonic::{Code, Status};
 
-use crate::tls::{advice, causes, tls_failure};
+use crate::tls::{TlsFailure, TlsMismatch, causes};
 
 /// Result of a client call.
 pub type Result<T> = std::result::Result<T, Error>;
@@ -31,6 +31,7 @@ pub struct Error {
     class: ErrorClass,
     code: String,
     reason: Option<ErrorReason>,
+    tls_mismatch: Option<TlsMismatch>,
     message: String,
     primary: Option<String>,
     epoch: u64,
@@ -64,6 +65,7 @@ impl Error {
             class,
             code: code.to_owned(),
             reason: None,
+            tls_mismatch: None,
             message: message.into(),
             primary: None,
             epoch: 0,
@@ -93,6 +95,12 @@ impl Error {
     #[must_use]
     pub const fn reason(&self) -> Option<ErrorReason> {
         self.reason
+    }
+
+    /// Returns what is wrong with the endpoints or the TLS settings, if the code is `TLS` and the client can tell.
+    #[must_use]
+    pub const fn tls_mismatch(&self) -> Option<TlsMismatch> {
+        self.tls_mismatch
     }
 
     /// Returns the state of the key whose condition was not met, if the code is `CONDITION_FAILED`. With it, you can try
@@ -142,7 +150,16 @@ impl Error {
             let primary = (!detail.primary.is_empty()).then_some(detail.primary);
             let message = status.message().to_owned();
             let current = detail.current.map(|key| Box::new(key.into()));
-            return Self { class, code: detail.code, reason, message, primary, epoch: detail.epoch, current };
+            return Self {
+                class,
+                code: detail.code,
+                reason,
+                tls_mismatch: None,
+                message,
+                primary,
+                epoch: detail.epoch,
+                current,
+            };
         }
         if let Some(error) = Self::rejected(endpoint, status) {
             return error;
@@ -166,10 +183,10 @@ impl Error {
     /// The error of a call whose connection the client or the node rejected. It was not executed, because a node checks
     /// the certificate of the client before it reads a request.
     pub(crate) fn rejected(endpoint: &str, status: &Status) -> Option<Self> {
-        if let Some(why) = tls_failure(status) {
-            let advice = advice(&why).map_or_else(String::new, |advice| format!("; {advice}"));
+        if let Some(TlsFailure { text: why, mismatch }) = TlsFailure::of(status) {
+            let advice = mismatch.map_or_else(String::new, |mismatch| format!("; {}", mismatch.advice()));
             let text = format!("no secure connection to {endpoint}: {why}{advice}");
-            return Some(Self::new(ErrorClass::NotExecuted, "TLS", text));
+            return Some(Self { tls_mismatch: mismatch, ..Self::new(ErrorClass::NotExecuted, "TLS", text) });
         }
         if status.code() == Code::Unimplemented {
             let text = format!(
@@ -237,7 +254,7 @@ pub(crate) fn refusal(code: &str, class: &str, text: impl Into<String>) -> Statu
 
 /// Whether the client has a wrong port or the wrong kind of connection. Asking again does not help then.
 pub(crate) fn is_misconfigured(status: &Status) -> bool {
-    status.code() == Code::Unimplemented || tls_failure(status).is_some_and(|why| advice(&why).is_some())
+    status.code() == Code::Unimplemented || TlsFailure::of(status).is_some_and(|failure| failure.mismatch.is_some())
 }
 
 /// Whether the call failed before it was sent. Either there was no connection, or it closed while the call was still

@@ -139,7 +139,7 @@ pub use retry::Retry;
 pub use rewrite::Metadata;
 pub use stats::{InProgress, NodeStats, Stats};
 pub use switch::Switching;
-pub use tls::{Tls, tls_failure};
+pub use tls::{Tls, TlsMismatch, tls_failure};
 pub use transaction::Transaction;
 pub use watch::{Change, Changes, LostChanges, Operation, Watch};
 pub use write::{Ack, Condition, Write, Written};

@@ -157,43 +157,82 @@ impl std::fmt::Debug for Tls {
 
 /// Parts of the names of the alerts with which a node rejects a certificate.
 const REJECTED: [&str; 4] = ["Certificate", "UnknownCA", "DecryptError", "AccessDenied"];
-const REQUIRES_TLS: &str = "the node requires TLS";
-const HAS_NO_TLS: &str = "the node does not use TLS";
 
-/// Returns what to change if a [`tls_failure`] comes from the settings of the client, so that waiting does not help.
-pub(crate) fn advice(failure: &str) -> Option<&'static str> {
-    const PEER_PORT: &str = "this seems to be the port for other nodes; use the port for clients, 7400 by default";
-    let known = [
-        (REQUIRES_TLS, "the client needs the certificate of the CA, and a certificate of its own or a token"),
-        (HAS_NO_TLS, "connect without certificates"),
-        ("AccessDenied", PEER_PORT),
-        ("CertificateRequired", PEER_PORT),
-        ("NoApplicationProtocol", "this seems to be the HTTP port; use the port for clients, 7400 by default"),
-    ];
-    known.into_iter().find(|(sign, _)| failure.contains(sign)).map(|(_, advice)| advice)
+/// How the endpoints or the TLS settings of a client fail to match a node. Waiting does not help then.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TlsMismatch {
+    /// The node requires TLS, and the client does not use it.
+    NodeRequiresTls,
+    /// The client uses TLS, and the node does not.
+    NodeHasNoTls,
+    /// The endpoint seems to be the port for other nodes.
+    PeerPort,
+    /// The endpoint seems to be the HTTP port.
+    HttpPort,
+}
+
+impl TlsMismatch {
+    /// Recognizes the wrong kind of port by the alert that the TLS library names in its error.
+    fn of_alert(text: &str) -> Option<Self> {
+        if text.contains("AccessDenied") || text.contains("CertificateRequired") {
+            return Some(Self::PeerPort);
+        }
+        text.contains("NoApplicationProtocol").then_some(Self::HttpPort)
+    }
+
+    /// Returns what the user has to change.
+    pub(crate) const fn advice(self) -> &'static str {
+        match self {
+            Self::NodeRequiresTls => {
+                "the client needs the certificate of the CA, and a certificate of its own or a token"
+            }
+            Self::NodeHasNoTls => "connect without certificates",
+            Self::PeerPort => "this seems to be the port for other nodes; use the port for clients, 7400 by default",
+            Self::HttpPort => "this seems to be the HTTP port; use the port for clients, 7400 by default",
+        }
+    }
+}
+
+/// Why a client and a node could not agree on a secure connection.
+pub(crate) struct TlsFailure {
+    pub(crate) text: String,
+    pub(crate) mismatch: Option<TlsMismatch>,
+}
+
+impl TlsFailure {
+    /// Returns `None` if the call has failed for another reason.
+    pub(crate) fn of(status: &Status) -> Option<Self> {
+        if status.code() == Code::PermissionDenied {
+            // The HTTP/2 error INADEQUATE_SECURITY. All other errors with this code have details.
+            return Some(Self {
+                text: "the node requires TLS".to_owned(),
+                mismatch: Some(TlsMismatch::NodeRequiresTls),
+            });
+        }
+        // On an open connection, a TLS error says nothing about the calls: the answer to an executed one may be damaged.
+        let is_connecting = causes(status).any(|e| e.is::<tonic::ConnectError>());
+        causes(status).find_map(|e| {
+            let text = e.to_string();
+            if is_connecting && text.contains("InvalidContentType") {
+                let text = "the node does not use TLS".to_owned();
+                return Some(Self { text, mismatch: Some(TlsMismatch::NodeHasNoTls) });
+            }
+            let is_invalid = e.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == ErrorKind::InvalidData);
+            let alert = text.split_once("received fatal alert: ").map(|(_, alert)| alert);
+            // The node checks the certificate of the client after the client has completed its part of the handshake.
+            let is_rejected = alert.is_some_and(|alert| REJECTED.iter().any(|name| alert.contains(name)));
+            let has_failed = is_rejected || is_connecting && (is_invalid || alert.is_some());
+            has_failed.then(|| Self { mismatch: TlsMismatch::of_alert(&text), text })
+        })
+    }
 }
 
 /// Returns why a client and a node could not agree on a secure connection, if that is why the call failed. The call was not
 /// executed then.
 #[must_use]
 pub fn tls_failure(status: &Status) -> Option<String> {
-    if status.code() == Code::PermissionDenied {
-        // The HTTP/2 error INADEQUATE_SECURITY. All other errors with this code have details.
-        return Some(REQUIRES_TLS.to_owned());
-    }
-    // On an open connection, a TLS error says nothing about the calls: the answer to an executed one may be damaged.
-    let is_connecting = causes(status).any(|e| e.is::<tonic::ConnectError>());
-    causes(status).find_map(|e| {
-        let text = e.to_string();
-        if is_connecting && text.contains("InvalidContentType") {
-            return Some(HAS_NO_TLS.to_owned());
-        }
-        let is_invalid = e.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == ErrorKind::InvalidData);
-        let alert = text.split_once("received fatal alert: ").map(|(_, alert)| alert);
-        // The node checks the certificate of the client after the client has completed its part of the handshake.
-        let is_rejected = alert.is_some_and(|alert| REJECTED.iter().any(|name| alert.contains(name)));
-        (is_rejected || is_connecting && (is_invalid || alert.is_some())).then_some(text)
-    })
+    TlsFailure::of(status).map(|failure| failure.text)
 }
 
 pub(crate) fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {

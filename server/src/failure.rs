@@ -4,7 +4,7 @@
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::process::ExitCode;
 
-use mainstay_client::{ErrorClass, ErrorReason};
+use mainstay_client::{ErrorClass, ErrorReason, TlsMismatch};
 use mainstay_node::codes::{Code, Exit};
 use mainstay_node::config::ConfigError;
 use mainstay_status::format::escape;
@@ -65,7 +65,10 @@ fn next_step(e: &mainstay_client::Error) -> Option<&'static str> {
         // These messages have their own advice, and a certificate would not help.
         "UNAUTHENTICATED" if e.reason() == Some(ErrorReason::UserSuspended) => None,
         "TLS"
-            if ["the port for clients", "without certificates"].iter().any(|advice| e.to_string().contains(advice)) =>
+            if matches!(
+                e.tls_mismatch(),
+                Some(TlsMismatch::NodeHasNoTls | TlsMismatch::PeerPort | TlsMismatch::HttpPort)
+            ) =>
         {
             None
         }
