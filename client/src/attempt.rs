@@ -13,7 +13,7 @@ use tonic::{Status, Streaming};
 
 use crate::error::refusal;
 use crate::messages::Operation;
-use crate::pipeline::{MESSAGE_BYTES_MAX, Pipeline};
+use crate::pipeline::{MESSAGE_BYTES_MAX, Pipeline, SizedRequest};
 use crate::read::newest_lsn;
 use crate::route::{KnownPrimary, ask_to_forward};
 use crate::token::Connection;
@@ -58,6 +58,7 @@ impl Attempt {
     }
 
     pub(crate) async fn write(&self, request: &v1::WriteRequest) -> Result<v1::WriteResponse, Status> {
+        // An earlier attempt may still be on its way. The count lets the node fence that attempt if it refuses this one.
         let unanswered = self.unanswered;
         let repeated = (unanswered > 0).then(|| Box::new(v1::WriteRequest { unanswered, ..request.clone() }));
         let request = repeated.as_deref().unwrap_or(request);
@@ -67,7 +68,7 @@ impl Attempt {
             let alone = Box::pin(async { self.kv().write(self.request(request.clone())).await });
             return alone.await.map(tonic::Response::into_inner);
         }
-        self.pipeline.call(Operation::Write, (request, bytes), self.end).await
+        self.pipeline.call(Operation::Write, SizedRequest { message: request, bytes }, self.end).await
     }
 
     pub(crate) async fn get(&self, request: &v1::GetRequest) -> Result<v1::GetResponse, Status> {
@@ -80,7 +81,7 @@ impl Attempt {
             let alone = Box::pin(async { self.kv().get(self.request(request.clone())).await });
             return alone.await.map(tonic::Response::into_inner);
         }
-        self.pipeline.call(Operation::Get, (request, bytes), self.end).await
+        self.pipeline.call(Operation::Get, SizedRequest { message: request, bytes }, self.end).await
     }
 
     pub(crate) async fn scan(&self, mut request: v1::ScanRequest) -> Result<Streaming<v1::ScanPage>, Status> {

@@ -90,7 +90,7 @@ impl Circuit {
             }
     }
 
-    /// Lets a call through, or not. `term` is the primary's rank, or 0 if the call does not need the primary.
+    /// Lets a call through, or not. `rank` is that of the primary, or 0 if the call does not need the primary.
     pub(crate) fn admit(&mut self, rank: PrimaryRank, now: Instant) -> Option<AdmittedCall> {
         if !self.would_admit(rank, now) {
             return None;

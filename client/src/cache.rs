@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::client::Client;
 use crate::clock;
 use crate::error::{Error, ErrorClass, Result};
+use crate::range::KeyRange;
 use crate::read::{Consistency, Entry, Read, Scan, newest_lsn};
 use crate::task::BackgroundTask;
 use crate::watch::{Change, Changes, Operation};
@@ -49,8 +50,14 @@ struct Contents {
     lsn: u64,
     /// No write is missing that was acknowledged before this time.
     fresh_at: Duration,
-    /// LSNs of the primary that the copy has not reached, and when the cache asked for them.
-    awaited: VecDeque<(u64, Duration)>,
+    awaited: VecDeque<AwaitedLsn>,
+}
+
+/// An LSN of the primary that the copy has not reached.
+struct AwaitedLsn {
+    lsn: u64,
+    /// When the cache asked for the LSN.
+    asked: Duration,
 }
 
 impl std::fmt::Debug for Contents {
@@ -87,8 +94,9 @@ impl Contents {
                 }
                 Operation::Delete { key } => self.remove(&key),
                 Operation::DeleteRange { start, end } => {
-                    let keys = self.entries.range(start..).map(|(key, _)| key);
-                    let keys: Vec<_> = keys.take_while(|key| end.is_empty() || **key < end).cloned().collect();
+                    let range = KeyRange::new(&start, &end);
+                    let keys = self.entries.range::<Vec<u8>, _>(&start..).map(|(key, _)| key);
+                    let keys: Vec<_> = keys.take_while(|key| range.contains(key)).cloned().collect();
                     keys.iter().for_each(|key| self.remove(key));
                 }
             }
@@ -98,9 +106,8 @@ impl Contents {
     }
 
     fn confirm(&mut self) {
-        while let Some(&(_, asked)) = self.awaited.front().filter(|(lsn, _)| *lsn <= self.lsn) {
-            self.fresh_at = asked;
-            self.awaited.pop_front();
+        while let Some(reached) = self.awaited.pop_front_if(|awaited| awaited.lsn <= self.lsn) {
+            self.fresh_at = reached.asked;
         }
     }
 
@@ -167,7 +174,7 @@ impl Shared {
                 Ok(read) if read.lsn < seen => return Ok(()),
                 Ok(read) => self.with(|copy| {
                     copy.awaited.truncate(AWAITED_MAX - 1);
-                    copy.awaited.push_back((read.lsn, asked));
+                    copy.awaited.push_back(AwaitedLsn { lsn: read.lsn, asked });
                     copy.confirm();
                 })?,
                 // The age shows it.

@@ -14,7 +14,7 @@ use crate::breaker::CallHealth;
 use crate::client::Client;
 use crate::cluster::{PrimaryRank, WRONG_CLUSTER};
 use crate::error::{Error, ErrorClass, Result};
-use crate::nodes::{CALL_TIME_MIN, CallKind, CallPermit, CallSlot, QueueSlot};
+use crate::nodes::{Answered, CALL_TIME_MIN, CallKind, CallPermit, QueueSlot};
 use crate::route::{KnownPrimary, SILENCE};
 
 /// A refused change is not sent again with less time than this. Most refusals last until the timeout, and a short stall during
@@ -40,14 +40,20 @@ struct Attempts<'a> {
     longest: Duration,
 }
 
+/// Where the next attempt goes, and the permission to send it.
+struct NextAttempt {
+    primary: KnownPrimary,
+    permit: CallPermit,
+}
+
 impl Attempts<'_> {
     /// Returns the final error of the call if its last attempt fails with `error`.
     fn last(&self, error: Error) -> Error {
         error.after(self.failed.as_ref())
     }
 
-    /// Waits until the next attempt may be sent. Returns the primary.
-    async fn ready(&mut self) -> Result<(KnownPrimary, CallPermit)> {
+    /// Waits until the next attempt may be sent.
+    async fn ready(&mut self) -> Result<NextAttempt> {
         let route = self.client.route();
         let nodes = self.client.nodes();
         loop {
@@ -74,7 +80,7 @@ impl Attempts<'_> {
             self.queue.leave();
             let permit = permit.map_err(|e| self.last(e))?;
             route.refresh_members(&primary.addr, permit.at);
-            return Ok((primary, permit));
+            return Ok(NextAttempt { primary, permit });
         }
     }
 
@@ -178,7 +184,7 @@ impl Client {
         if let Some(pending) = pending.as_mut().filter(|_| !is_unknown) {
             pending.decided();
         }
-        Ok(done?.0)
+        Ok(done?.answer)
     }
 
     /// The same as [`Client::at_primary`] for calls that change nothing. The call times out at `end`, and may return a stream.
@@ -188,7 +194,7 @@ impl Client {
         kind: CallKind,
         end: Instant,
         call: impl Fn(Attempt) -> F,
-    ) -> Result<(T, CallSlot)>
+    ) -> Result<Answered<T>>
     where
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
@@ -207,7 +213,7 @@ impl Client {
             longest: Duration::ZERO,
         };
         loop {
-            let (primary, mut permit) = attempts.ready().await?;
+            let NextAttempt { primary, mut permit } = attempts.ready().await?;
             let begun = permit.at;
             attempts.begin(begun)?;
             let pipeline = self.route().pipeline(&primary.addr)?;
@@ -221,7 +227,7 @@ impl Client {
             let error = match answer {
                 Ok(Some(Ok(done))) => {
                     permit.reporter.end(CallHealth::Answered);
-                    return Ok((done, permit.slot));
+                    return Ok(Answered { answer: done, slot: permit.slot });
                 }
                 Ok(Some(Err(status))) => {
                     self.route().cluster().learn(&primary.addr, &status);

@@ -20,11 +20,27 @@ pub(crate) const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
 
 /// Orders the primaries of a cluster: first by the start of the timeline, then by the epoch. An older timeline may reach
 /// higher epochs, if its nodes return after the cluster was restored elsewhere.
+///
+/// The upper half is the start of the timeline, and the lower half is the epoch.
 pub(crate) type PrimaryRank = u128;
+
+fn rank_in(timeline_start: u64, epoch: u64) -> PrimaryRank {
+    PrimaryRank::from(timeline_start) << 64 | PrimaryRank::from(epoch)
+}
+
+/// Returns when the timeline of a primary began.
+pub(crate) const fn timeline_start_of(rank: PrimaryRank) -> u64 {
+    (rank >> 64) as u64
+}
+
+/// Returns the epoch of a primary.
+pub(crate) const fn epoch_of(rank: PrimaryRank) -> u64 {
+    rank as u64
+}
 
 /// Returns the rank of another epoch on the same timeline.
 pub(crate) fn with_epoch(rank: PrimaryRank, epoch: u64) -> PrimaryRank {
-    rank >> 64 << 64 | PrimaryRank::from(epoch)
+    rank_in(timeline_start_of(rank), epoch)
 }
 
 /// Returns the cluster that an answer names.
@@ -125,7 +141,7 @@ impl KnownCluster {
 
     /// Returns the rank of the primary of `epoch` on the current timeline.
     pub(crate) fn rank(&self, epoch: u64) -> PrimaryRank {
-        PrimaryRank::from(self.start()) << 64 | PrimaryRank::from(epoch)
+        rank_in(self.start(), epoch)
     }
 
     /// Returns the lowest rank of the current timeline, if the answer names that timeline.
@@ -134,7 +150,7 @@ impl KnownCluster {
         self.known()
             .as_ref()
             .filter(|ours| ours.id == node.id && ours.timeline == node.timeline)
-            .map(|ours| PrimaryRank::from(ours.start) << 64)
+            .map(|ours| rank_in(ours.start, 0))
     }
 
     pub(crate) fn forget(&self) {

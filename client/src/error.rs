@@ -49,6 +49,12 @@ pub struct Current {
     pub value: Option<Vec<u8>>,
 }
 
+/// The primary, as far as a node that has refused a call knows it.
+pub(crate) struct PrimaryHint<'a> {
+    pub(crate) addr: &'a str,
+    pub(crate) epoch: u64,
+}
+
 impl From<CurrentKey> for Current {
     fn from(key: CurrentKey) -> Self {
         Self {
@@ -130,9 +136,8 @@ impl Error {
         Self { message: format!("{}; {note}", self.message), ..self }
     }
 
-    /// Returns the address and the epoch of the primary, as far as the node that failed knows them.
-    pub(crate) fn hint(&self) -> Option<(&str, u64)> {
-        self.primary.as_deref().map(|p| (p, self.epoch))
+    pub(crate) fn hint(&self) -> Option<PrimaryHint<'_>> {
+        self.primary.as_deref().map(|addr| PrimaryHint { addr, epoch: self.epoch })
     }
 
     /// Converts the status of a failed call. `writes` says whether the call could have changed anything.

@@ -102,7 +102,7 @@ impl FallbackPair {
                 () = self.switch.lost(period) => continue,
             };
             // A program that limits its attempts wants the error at once.
-            if client.retry().attempts == u32::MAX {
+            if !client.retry().limits_attempts() {
                 let _ = tokio::time::timeout_at(end, self.switch.checked(period)).await;
             }
             if self.switch.period() == period || Instant::now() >= end {

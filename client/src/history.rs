@@ -9,7 +9,7 @@ use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::Result;
 use crate::nodes::CallKind;
-use crate::read::prefix_range;
+use crate::range::KeyRange;
 
 /// Which changes [`Client::history_with`] returns.
 #[derive(Clone, Debug, Default)]
@@ -29,7 +29,7 @@ impl History {
     /// Selects the changes of the keys with this prefix.
     #[must_use]
     pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        let (start, end) = prefix_range(prefix.into());
+        let KeyRange { start, end } = KeyRange::prefix(prefix.into());
         Self::range(start, end)
     }
 

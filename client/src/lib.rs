@@ -90,6 +90,7 @@ mod nearest;
 mod nodes;
 mod outcomes;
 mod pipeline;
+mod range;
 mod read;
 mod resolve;
 mod retry;

@@ -12,8 +12,13 @@ use crate::fork::process_id;
 /// The right to claim a lock's key. It contains the watch of the previous waiter, if that waiter got the lock.
 type Turn<'a> = tokio::sync::MutexGuard<'a, Option<Changes>>;
 
-/// The process ID and the key of a lock. A forked process must not wait for the calls of its parent.
-type QueueId = (u32, Vec<u8>);
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct QueueId {
+    /// A forked process must not wait for the calls of its parent.
+    process: u32,
+    /// The key of the lock.
+    key: Vec<u8>,
+}
 
 /// A client's queues of lock waiters. Each queue exists for as long as it has waiters.
 #[derive(Debug, Default)]
@@ -35,7 +40,7 @@ pub(crate) struct Waiter<'a> {
 
 impl LockQueues {
     pub(crate) fn join(&self, key: &[u8]) -> Waiter<'_> {
-        let id = (process_id(), key.to_vec());
+        let id = QueueId { process: process_id(), key: key.to_vec() };
         let mut all = self.all();
         let queue = all.entry(id.clone()).or_default();
         queue.waiters += 1;

@@ -34,15 +34,21 @@ type RoundTrips = Arc<Mutex<BTreeMap<String, Duration>>>;
 #[derive(Debug, Default)]
 pub(crate) struct RoundTripTracker {
     round_trips: RoundTrips,
-    /// When the last measurement began, and its task.
-    measuring: Mutex<Option<(Instant, BackgroundTask)>>,
+    /// The last measurement.
+    measuring: Mutex<Option<Measurement>>,
+}
+
+#[derive(Debug)]
+struct Measurement {
+    began: Instant,
+    _task: BackgroundTask,
 }
 
 impl RoundTripTracker {
     /// Starts a measurement if one is due.
     pub(crate) fn refresh(&self, route: &Arc<Router>, addrs: &[String]) {
         let mut measuring = self.measuring.lock().unwrap_or_else(PoisonError::into_inner);
-        if addrs.len() < 2 || measuring.as_ref().is_some_and(|(began, _)| began.elapsed() < INTERVAL) {
+        if addrs.len() < 2 || measuring.as_ref().is_some_and(|last| last.began.elapsed() < INTERVAL) {
             return;
         }
         let route = Arc::clone(route);
@@ -53,7 +59,7 @@ impl RoundTripTracker {
             let answered = addrs.into_iter().zip(all).filter_map(|(addr, took)| Some((addr, took?)));
             *round_trips.lock().unwrap_or_else(PoisonError::into_inner) = answered.collect();
         });
-        *measuring = Some((Instant::now(), task));
+        *measuring = Some(Measurement { began: Instant::now(), _task: task });
     }
 
     /// Puts the nearest nodes first, beginning with the one whose `turn` it is. The others follow by their distance. A node

@@ -81,8 +81,13 @@ impl Default for Limits {
 }
 
 impl Limits {
-    const fn each(&self) -> [(usize, &'static str); 4] {
-        [(self.reads, "reads"), (self.writes, "writes"), (self.scans, "scans"), (self.watches, "watches")]
+    const fn each(&self) -> [CallLimit; 4] {
+        [
+            CallLimit { calls: self.reads, what: "reads" },
+            CallLimit { calls: self.writes, what: "writes" },
+            CallLimit { calls: self.scans, what: "scans" },
+            CallLimit { calls: self.watches, what: "watches" },
+        ]
     }
 }
 
@@ -110,6 +115,20 @@ struct NodeLimits {
 #[derive(Debug)]
 pub(crate) struct CallSlot(#[expect(dead_code, reason = "held until the call ends")] Option<OwnedSemaphorePermit>);
 
+/// The limit for one kind of call.
+#[derive(Clone, Copy)]
+struct CallLimit {
+    calls: usize,
+    /// The name of these calls in a message.
+    what: &'static str,
+}
+
+/// The answer to a call, which may be a stream. The call counts as in progress until its slot is dropped.
+pub(crate) struct Answered<T> {
+    pub(crate) answer: T,
+    pub(crate) slot: CallSlot,
+}
+
 /// Permission to send a call to a node now. The holder reports the result of the call.
 #[derive(Debug)]
 pub(crate) struct CallPermit {
@@ -121,12 +140,22 @@ pub(crate) struct CallPermit {
 
 /// The part of a [`CallPermit`] that tells the circuit about the result.
 #[derive(Debug)]
-pub(crate) struct CircuitReporter(Option<(Arc<NodeLimits>, usize, AdmittedCall, Breaker)>);
+pub(crate) struct CircuitReporter(Option<UnreportedCall>);
+
+/// A call whose circuit waits for its result.
+#[derive(Debug)]
+struct UnreportedCall {
+    node: Arc<NodeLimits>,
+    /// The index among the circuits of the node.
+    circuit: usize,
+    admission: AdmittedCall,
+    breaker: Breaker,
+}
 
 impl CircuitReporter {
     /// Reports the result of the call to its circuit. Only the first report counts.
     pub(crate) fn end(&mut self, outcome: CallHealth) {
-        if let Some((node, circuit, admission, breaker)) = self.0.take() {
+        if let Some(UnreportedCall { node, circuit, admission, breaker }) = self.0.take() {
             node.circuits()[circuit].record(admission, outcome, Instant::now(), &breaker);
         }
     }
@@ -142,7 +171,7 @@ impl CircuitReporter {
 
 impl Drop for CircuitReporter {
     fn drop(&mut self) {
-        if let Some((node, circuit, admission, _)) = self.0.take() {
+        if let Some(UnreportedCall { node, circuit, admission, .. }) = self.0.take() {
             node.circuits()[circuit].abandon(admission, Instant::now());
         }
     }
@@ -172,7 +201,7 @@ impl QueueSlot<'_> {
         let Some(i) = self.kind.limit().filter(|_| self.permit.is_none()) else { return Ok(()) };
         self.permit = Some(self.limiter.queues[i].try_acquire().map_err(|_| {
             let n = self.limiter.limits.waiting;
-            let (_, what) = self.limiter.limits.each()[i];
+            let what = self.limiter.limits.each()[i].what;
             self.limiter.reject(
                 "OVERLOADED",
                 format!("this client already has {n} waiting {what}, which is its limit; try again later"),
@@ -195,7 +224,8 @@ impl NodeLimiter {
         if let Some(node) = nodes.get(addr) {
             return Arc::clone(node);
         }
-        let permits = self.limits.each().map(|(n, _)| Arc::new(Semaphore::new(n.clamp(1, Semaphore::MAX_PERMITS))));
+        let permits =
+            self.limits.each().map(|limit| Arc::new(Semaphore::new(limit.calls.clamp(1, Semaphore::MAX_PERMITS))));
         let node = Arc::new(NodeLimits { slots: permits, circuits: Mutex::default() });
         nodes.insert(addr.to_owned(), Arc::clone(&node));
         node
@@ -250,9 +280,9 @@ impl NodeLimiter {
             let free = Box::pin(tokio::time::timeout_at(end, Arc::clone(&node.slots[i]).acquire_owned())).await;
             permit = free.ok().and_then(|p| p.ok());
             if permit.is_none() {
-                let (n, what) = self.limits.each()[i];
+                let CallLimit { calls, what } = self.limits.each()[i];
                 let text = format!(
-                    "{n} {what} of this client were in progress at {addr} until the timeout, which is its limit"
+                    "{calls} {what} of this client were in progress at {addr} until the timeout, which is its limit"
                 );
                 return Err(self.reject("OVERLOADED", text));
             }
@@ -272,10 +302,11 @@ impl NodeLimiter {
         rank: PrimaryRank,
         now: Instant,
     ) -> Option<CircuitReporter> {
-        let Some(i) = kind.circuit() else { return Some(CircuitReporter(None)) };
-        let admission = node.circuits()[i].admit(rank, now)?;
+        let Some(circuit) = kind.circuit() else { return Some(CircuitReporter(None)) };
+        let admission = node.circuits()[circuit].admit(rank, now)?;
         let slow = if self.is_strict { self.breaker.slow } else { Duration::MAX };
-        Some(CircuitReporter(Some((Arc::clone(node), i, admission, Breaker { slow, ..self.breaker }))))
+        let breaker = Breaker { slow, ..self.breaker };
+        Some(CircuitReporter(Some(UnreportedCall { node: Arc::clone(node), circuit, admission, breaker })))
     }
 
     /// Reports a call to its circuit as failed if it takes too long, while it is still in progress. Never returns.
@@ -296,7 +327,7 @@ impl NodeLimiter {
         let nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         let limits = self.limits.each();
         let stats = nodes.iter().map(|(addr, node)| {
-            let in_progress = |i: usize| limits[i].0.max(1).saturating_sub(node.slots[i].available_permits());
+            let in_progress = |i: usize| limits[i].calls.max(1).saturating_sub(node.slots[i].available_permits());
             let [reads, writes] = &*node.circuits();
             NodeStats {
                 addr: addr.clone(),

@@ -82,19 +82,19 @@ struct State {
 }
 
 impl State {
-    /// Queues a request, given with its encoded size, and returns its number.
+    /// Queues a request and returns its number.
     fn push(
         &mut self,
         operation: Operation,
-        request: (&impl Message, usize),
+        request: SizedRequest<&impl Message>,
         deadline: Instant,
         caller: &Waker,
     ) -> u64 {
-        let (request, bytes) = request;
+        let SizedRequest { message, bytes } = request;
         if self.buffer.capacity() < bytes {
             self.buffer.reserve(bytes.max(SHARED_BYTES));
         }
-        request.encode_raw(&mut self.buffer);
+        message.encode_raw(&mut self.buffer);
         self.last_number += 1;
         let number = self.last_number;
         self.waiting.push_back(QueuedRequest { number, operation, content: self.buffer.split(), deadline });
@@ -235,6 +235,13 @@ impl Drop for StreamGuard {
     }
 }
 
+/// A request with its encoded size, which the caller has computed already.
+#[derive(Clone, Copy)]
+pub(crate) struct SizedRequest<M> {
+    pub(crate) message: M,
+    pub(crate) bytes: usize,
+}
+
 /// The node of a pipeline, and what its streams have learned about it.
 #[derive(Debug)]
 struct Target {
@@ -340,11 +347,11 @@ impl Pipeline {
         self.target.check(answer)
     }
 
-    /// Sends a request, given with its encoded size, and waits for its reply. The server drops it at the deadline.
+    /// Sends a request and waits for its reply. The server drops it at the deadline.
     pub(crate) async fn call<A: Message + Default>(
         &self,
         operation: Operation,
-        request: (&impl Message, usize),
+        request: SizedRequest<&impl Message>,
         deadline: Instant,
     ) -> Result<A, Status> {
         let mut call = Call { shared: &self.shared, number: None };
@@ -358,7 +365,13 @@ impl Pipeline {
         content(reply.await?, operation)
     }
 
-    fn enqueue(&self, operation: Operation, request: (&impl Message, usize), deadline: Instant, caller: &Waker) -> u64 {
+    fn enqueue(
+        &self,
+        operation: Operation,
+        request: SizedRequest<&impl Message>,
+        deadline: Instant,
+        caller: &Waker,
+    ) -> u64 {
         let mut state = self.shared.state();
         let number = state.push(operation, request, deadline, caller);
         let stream = (!state.is_open).then_some(state.stream);
@@ -471,7 +484,7 @@ mod tests {
     }
 
     fn enqueue(shared: &Shared, number: u64) -> Call<'_> {
-        let request = (&v1::GetRequest::default(), 0);
+        let request = SizedRequest { message: &v1::GetRequest::default(), bytes: 0 };
         assert_eq!(shared.state().push(Operation::Get, request, Instant::now(), Waker::noop()), number);
         Call { shared, number: Some(number) }
     }

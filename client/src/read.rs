@@ -16,7 +16,8 @@ use crate::attempt::Attempt;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::fallback::Side;
-use crate::nodes::{CallKind, CallSlot};
+use crate::nodes::{Answered, CallKind, CallSlot};
+use crate::range::KeyRange;
 use crate::route::KnownPrimary;
 
 /// Time after which [`Client::get_or_stale`] also asks the other nodes. A failover usually takes less.
@@ -110,19 +111,6 @@ pub(crate) fn newest_lsn() -> v1::GetRequest {
     v1::GetRequest { settled: true, ..v1::GetRequest::default() }
 }
 
-/// Returns the start and the end of the keys with a prefix.
-pub(crate) fn prefix_range(start: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
-    let mut end = start.clone();
-    // The range ends at the first key without the prefix: increment the last byte that is below 0xff.
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            break;
-        }
-    }
-    (start, end)
-}
-
 /// The range and the options of a scan.
 #[derive(Clone, Debug, Default)]
 pub struct Scan {
@@ -148,7 +136,7 @@ impl Scan {
     /// Scans the keys with this prefix.
     #[must_use]
     pub fn prefix(prefix: impl Into<Vec<u8>>) -> Self {
-        let (start, end) = prefix_range(prefix.into());
+        let KeyRange { start, end } = KeyRange::prefix(prefix.into());
         Self::range(start, end)
     }
 
@@ -369,7 +357,7 @@ impl Client {
         request.settled |= unsettled.is_some();
         let request = &*request;
         let call = |a: Attempt| async move { a.get(request).await };
-        let (found, _) = match consistency {
+        let Answered { answer: found, .. } = match consistency {
             Consistency::Primary => self.open_at_primary(CallKind::Read, end, call).await?,
             Consistency::Stale | Consistency::MaxLag(_) => Box::pin(self.at_any(CallKind::Read, end, call)).await?,
         };
@@ -419,7 +407,7 @@ impl Client {
         let request = &request;
         // The timeout covers only the start of the scan. Reading the entries may take longer.
         let call = |a: Attempt| async move { Ok((a.scan(request.clone()).await?, a.primary.addr.to_string())) };
-        let ((pages, endpoint), slot) = match scan.options.consistency {
+        let Answered { answer: (pages, endpoint), slot } = match scan.options.consistency {
             Consistency::Primary => self.open_at_primary(CallKind::Scan, end, call).await?,
             Consistency::Stale | Consistency::MaxLag(_) => self.at_any(CallKind::Scan, end, call).await?,
         };

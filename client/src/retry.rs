@@ -11,6 +11,8 @@ use tokio::time::Instant;
 /// Retries that the budget gains per second.
 const PER_SECOND: f64 = 10.0;
 const BALANCE_MAX: f64 = 100.0;
+/// The value of [`Retry::attempts`] that sets no limit.
+const UNLIMITED_ATTEMPTS: u32 = u32::MAX;
 /// Minimum pause. Otherwise a call that fails at once would be repeated in a busy loop.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 
@@ -34,7 +36,7 @@ pub struct Retry {
 impl Default for Retry {
     fn default() -> Self {
         Self {
-            attempts: u32::MAX,
+            attempts: UNLIMITED_ATTEMPTS,
             pause: Duration::from_millis(20),
             pause_max: Duration::from_millis(500),
             jitter: 1.0,
@@ -44,6 +46,10 @@ impl Default for Retry {
 }
 
 impl Retry {
+    pub(crate) const fn limits_attempts(&self) -> bool {
+        self.attempts != UNLIMITED_ATTEMPTS
+    }
+
     /// Returns the pause before retry `n`, which starts at 1.
     pub(crate) fn pause_before(&self, n: u32) -> Duration {
         let longest = self.pause.saturating_mul(1 << (n - 1).min(16)).min(self.pause_max);
@@ -51,19 +57,26 @@ impl Retry {
     }
 }
 
-/// The number of retries that a client may make now, and the time of its last update.
+/// The retries that a client may make.
 #[derive(Debug)]
-pub(crate) struct RetryBudget(Mutex<(f64, Instant)>);
+pub(crate) struct RetryBudget(Mutex<Balance>);
+
+#[derive(Debug)]
+struct Balance {
+    retries: f64,
+    /// Until when `retries` includes what the budget gains with time.
+    updated: Instant,
+}
 
 impl RetryBudget {
     pub(crate) fn new() -> Self {
-        Self(Mutex::new((BALANCE_MAX / 2.0, Instant::now())))
+        Self(Mutex::new(Balance { retries: BALANCE_MAX / 2.0, updated: Instant::now() }))
     }
 
     /// Adds the retries that a new call brings.
     pub(crate) fn earn(&self, retries: f64) {
-        let mut s = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        s.0 = (s.0 + retries).min(BALANCE_MAX);
+        let mut balance = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        balance.retries = (balance.retries + retries).min(BALANCE_MAX);
     }
 
     /// Takes one retry from the budget. Returns false if none is left.
@@ -72,12 +85,13 @@ impl RetryBudget {
     }
 
     fn take_at(&self, now: Instant) -> bool {
-        let mut s = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        s.0 = (s.0 + now.duration_since(s.1).as_secs_f64() * PER_SECOND).min(BALANCE_MAX);
-        s.1 = now;
-        let enough = s.0 >= 1.0;
+        let mut balance = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let gained = now.duration_since(balance.updated).as_secs_f64() * PER_SECOND;
+        balance.retries = (balance.retries + gained).min(BALANCE_MAX);
+        balance.updated = now;
+        let enough = balance.retries >= 1.0;
         if enough {
-            s.0 -= 1.0;
+            balance.retries -= 1.0;
         }
         enough
     }
@@ -106,7 +120,7 @@ mod tests {
     #[test]
     fn the_budget_grows_with_calls_and_time() {
         let budget = RetryBudget::new();
-        let now = budget.0.lock().unwrap().1;
+        let now = budget.0.lock().unwrap().updated;
         let spend = |at| (0..1000).filter(|_| budget.take_at(at)).count();
         assert_eq!(spend(now), 50, "the initial budget");
         (0..52).for_each(|_| budget.earn(0.2));

@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Endpoint;
 
-use crate::cluster::{KnownCluster, PrimaryRank, WRONG_CLUSTER, with_epoch};
-use crate::error::{Error, ErrorClass, Result, is_misconfigured};
+use crate::cluster::{KnownCluster, PrimaryRank, WRONG_CLUSTER, epoch_of, with_epoch};
+use crate::error::{Error, ErrorClass, PrimaryHint, Result, is_misconfigured};
 use crate::frames::ConnectOptions;
 use crate::pipeline::Pipeline;
 use crate::retry::random_part;
@@ -46,7 +46,8 @@ const RELAY_AFTER: Duration = Duration::from_millis(1500);
 /// Time between two attempts to do without the relay.
 const DIRECT_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum and maximum pause before the client asks the same node again.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(25), Duration::from_millis(500));
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KnownPrimary {
@@ -58,6 +59,26 @@ pub(crate) struct KnownPrimary {
     pub(crate) is_relay: bool,
 }
 
+/// A primary that has answered, directly or through a relay.
+#[derive(Clone, Debug)]
+struct FoundPrimary {
+    addr: String,
+    rank: PrimaryRank,
+}
+
+/// How a node has failed while the client looks for a primary. The greater value leaves less hope.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Failures {
+    /// This many questions in a row had no useful answer.
+    InARow(u32),
+    /// The client has a wrong port or the wrong kind of connection, so asking again does not help.
+    Final,
+}
+
+impl Failures {
+    const NONE: Self = Self::InARow(0);
+}
+
 #[derive(Debug)]
 struct KnownNode {
     pipeline: Arc<Pipeline>,
@@ -67,8 +88,7 @@ struct KnownNode {
     answers: bool,
     /// The node's rank, if it said in its last answer that it is the primary.
     leads: Option<PrimaryRank>,
-    /// Number of questions in a row without a useful answer, while the client looks for a primary.
-    failures: u32,
+    failures: Failures,
     /// The task that asks this node for the primary.
     asking: Option<BackgroundTask>,
     /// Set if the last connection was rejected.
@@ -84,7 +104,7 @@ impl KnownNode {
             certificates,
             answers: false,
             leads: None,
-            failures: 0,
+            failures: Failures::NONE,
             asking: None,
             rejected: None,
             is_learned: false,
@@ -112,12 +132,12 @@ pub(crate) struct Router {
     caller: CallerInterceptor,
     /// Every call that waits for a primary holds a clone. The client asks the nodes as long as there are clones.
     waiting: Arc<()>,
-    /// Lowest number of `failures` of all nodes.
-    failures: watch::Sender<u32>,
+    /// The lowest `failures` of all nodes.
+    failures: watch::Sender<Failures>,
     /// When calls through a relay last let the client ask all nodes.
     tried_direct: Mutex<Instant>,
-    /// The address and the rank of the primary, if the last attempt to find a relay has reached it.
-    hidden: Mutex<Option<(String, PrimaryRank)>>,
+    /// The primary, if the last attempt to find a relay has reached it.
+    hidden: Mutex<Option<FoundPrimary>>,
     /// The address of the newest primary that a node has named. It stays after a call to it has failed.
     named: Mutex<Option<String>>,
 }
@@ -135,7 +155,7 @@ impl Router {
             tls,
             caller,
             waiting: Arc::default(),
-            failures: watch::Sender::default(),
+            failures: watch::Sender::new(Failures::NONE),
             tried_direct: Mutex::new(Instant::now()),
             hidden: Mutex::default(),
             named: Mutex::default(),
@@ -150,7 +170,7 @@ impl Router {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn hidden(&self) -> MutexGuard<'_, Option<(String, PrimaryRank)>> {
+    fn hidden(&self) -> MutexGuard<'_, Option<FoundPrimary>> {
         self.hidden.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -210,7 +230,7 @@ impl Router {
         self.nodes().get(addr).is_some_and(|node| node.answers)
     }
 
-    /// Waits for a primary whose rank is at least `term`.
+    /// Waits for a primary whose rank is at least `rank`.
     pub(crate) async fn primary(self: &Arc<Self>, rank: PrimaryRank) -> KnownPrimary {
         let good = |p: &KnownPrimary| p.rank >= rank && self.is_current(p);
         if let Some(known) = self.known().filter(good) {
@@ -231,13 +251,13 @@ impl Router {
     /// Waits until no node has given a useful answer to the last `times` questions for the primary.
     pub(crate) async fn unreachable(&self, times: u32) {
         let mut failures = self.failures.subscribe();
-        if failures.wait_for(|n| *n >= times).await.is_err() {
+        if failures.wait_for(|lowest| *lowest >= Failures::InARow(times)).await.is_err() {
             // Cannot happen: `self` holds the sender.
             std::future::pending().await
         }
     }
 
-    /// Waits for [`SILENCE`], and then for a primary whose rank is above `term`.
+    /// Waits for [`SILENCE`], and then for a primary whose rank is above `rank`.
     pub(crate) async fn superseded(self: &Arc<Self>, rank: PrimaryRank) {
         tokio::time::sleep(SILENCE).await;
         self.primary(rank + 1).await;
@@ -281,10 +301,10 @@ impl Router {
         let found = answer.and_then(|answer| {
             let rank = with_epoch(self.cluster().rank_of(answer.metadata())?, answer.get_ref().epoch);
             self.set_members(addr, rank, &answer.get_ref().member_addrs);
-            Some((answer.into_inner().primary_addr, rank))
+            Some(FoundPrimary { addr: answer.into_inner().primary_addr, rank })
         });
         self.hidden().clone_from(&found);
-        let Some((_, rank)) = found else { return };
+        let Some(FoundPrimary { rank, .. }) = found else { return };
         self.primary.send_if_modified(|known| {
             let is_needed = rank >= known.rank && known.addr.is_empty();
             if is_needed {
@@ -355,7 +375,7 @@ impl Router {
             self.forget(primary);
         }
         // The client finds a successor that only a member names by asking, which checks its cluster first.
-        if let Some((addr, epoch)) = error.hint().filter(|_| !self.is_learned(&primary.addr)) {
+        if let Some(PrimaryHint { addr, epoch }) = error.hint().filter(|_| !self.is_learned(&primary.addr)) {
             self.learn(addr, with_epoch(primary.rank, epoch), false);
         }
     }
@@ -375,14 +395,14 @@ impl Router {
         let seen = self.primary.borrow().rank;
         let hidden = self.hidden().clone();
         let nodes = self.nodes();
-        let leading = nodes.iter().filter_map(|(addr, node)| Some((addr.clone(), node.leads?)));
-        let (addr, rank) = leading.chain(hidden).max_by_key(|(_, rank)| *rank)?;
-        // The lower half of a rank is the epoch.
+        let leading =
+            nodes.iter().filter_map(|(addr, node)| node.leads.map(|rank| FoundPrimary { addr: addr.clone(), rank }));
+        let FoundPrimary { addr, rank } = leading.chain(hidden).max_by_key(|found| found.rank)?;
         (with_epoch(seen, 0)..seen).contains(&rank).then(|| {
             format!(
                 "{addr} is the primary of epoch {}, but this client has seen epoch {}; if that lasts, the data may have been rolled back \
                  to older disks, and the application needs a new client",
-                rank as u64, seen as u64
+                epoch_of(rank), epoch_of(seen)
             )
         })
     }
@@ -392,7 +412,7 @@ impl Router {
         if let Some(text) = self.lower_epoch() {
             return Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text);
         }
-        if let Some((addr, _)) = &*self.hidden() {
+        if let Some(FoundPrimary { addr, .. }) = &*self.hidden() {
             let text =
                 format!("this client cannot reach the primary at {addr}, and no other node has forwarded the call");
             return Error::new(ErrorClass::NotExecuted, "NOT_PRIMARY", text);
@@ -429,9 +449,9 @@ impl Router {
 
     fn start_asking(self: &Arc<Self>, addr: &str, node: &mut KnownNode) {
         if node.asking.as_ref().is_none_or(|task| !task.is_running()) {
-            node.failures = 0;
+            node.failures = Failures::NONE;
             if node.counts() {
-                self.failures.send_replace(0);
+                self.failures.send_replace(Failures::NONE);
             }
             node.asking = Some(BackgroundTask::spawn(Arc::clone(self).ask(addr.to_owned())));
         }
@@ -450,8 +470,8 @@ impl Router {
             is_first = false;
             let Ok(pipeline) = self.pipeline(&addr) else { return };
             let timeline = self.cluster().rank(0);
-            // The lower half of the rank is the epoch. That of an older timeline does not count.
-            let after_epoch = news.borrow_and_update().rank.max(timeline) as u64;
+            // The epoch of an older timeline does not count.
+            let after_epoch = epoch_of(news.borrow_and_update().rank.max(timeline));
             let mut kv = KvClient::new(pipeline.channel.clone());
             let question = kv.find_primary(FindPrimaryRequest { after_epoch });
             let answer = tokio::time::timeout(ASK_TIMEOUT, question).await;
@@ -484,7 +504,7 @@ impl Router {
                 if is_ours && answer.is_primary {
                     // A call that still waits needs a newer primary. This node will not know it first, so ask it less
                     // often.
-                    let _ = tokio::time::timeout(PAUSE.1, news.changed()).await;
+                    let _ = tokio::time::timeout(PAUSE_MAX, news.changed()).await;
                 }
                 if is_ours && !answer.is_primary && Instant::now() >= relay_at && self.known().is_none() {
                     relay_at = Instant::now() + RELAY_AFTER;
@@ -499,7 +519,7 @@ impl Router {
             }
             // The pause grows after five seconds without an answer. It is random, so that clients do not ask at the
             // same time.
-            let pause = (answered.elapsed() / 200).clamp(PAUSE.0, PAUSE.1);
+            let pause = (answered.elapsed() / 200).clamp(PAUSE_MIN, PAUSE_MAX);
             tokio::time::sleep(pause.mul_f64(0.8 + 0.4 * random_part())).await;
         }
     }
@@ -537,15 +557,16 @@ impl Router {
             node.answers = answers;
             node.leads = node.leads.filter(|_| is_primary);
             node.failures = match node.failures {
-                _ if answers && rejected.is_none() => 0,
-                _ if is_final => u32::MAX,
+                _ if answers && rejected.is_none() => Failures::NONE,
+                _ if is_final => Failures::Final,
                 // Something has changed at this address.
-                u32::MAX => 1,
-                failures => failures + 1,
+                Failures::Final => Failures::InARow(1),
+                Failures::InARow(count) => Failures::InARow(count + 1),
             };
             node.rejected = rejected;
         }
-        self.failures.send_replace(nodes.values().filter(|n| n.counts()).map(|n| n.failures).min().unwrap_or_default());
+        let lowest = nodes.values().filter(|n| n.counts()).map(|n| n.failures).min();
+        self.failures.send_replace(lowest.unwrap_or(Failures::NONE));
     }
 }
 

@@ -14,7 +14,7 @@ use crate::breaker::CallHealth;
 use crate::client::Client;
 use crate::cluster::WRONG_CLUSTER;
 use crate::error::{Error, Result};
-use crate::nodes::{CallKind, CallSlot, CircuitReporter};
+use crate::nodes::{Answered, CallKind, CircuitReporter};
 use crate::route::{SILENCE, plain};
 
 /// One of the nodes that were asked. If the read ends because a later node answered first, this one counts as failed.
@@ -38,7 +38,7 @@ impl Client {
         kind: CallKind,
         end: Instant,
         call: impl Fn(Attempt) -> F,
-    ) -> Result<(T, CallSlot)>
+    ) -> Result<Answered<T>>
     where
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
@@ -106,7 +106,7 @@ impl Client {
         end: Instant,
         overtaken: &AtomicBool,
         call: impl Fn(Attempt) -> F,
-    ) -> Result<(T, CallSlot)>
+    ) -> Result<Answered<T>>
     where
         F: Future<Output = std::result::Result<T, tonic::Status>>,
     {
@@ -123,7 +123,7 @@ impl Client {
             Err(e) if e.code() == "NOT_READY" => contender.reporter.end(CallHealth::Failed),
             Err(e) => contender.reporter.fail(e),
         }
-        Ok((answer?, permit.slot))
+        Ok(Answered { answer: answer?, slot: permit.slot })
     }
 
     /// Returns the nodes in the order in which the next read asks them. Nodes that failed lately come last.

@@ -37,14 +37,23 @@ pub struct Tls {
 #[derive(Clone, Default)]
 struct Pems {
     ca: Vec<u8>,
-    /// The certificate and the key of the client.
-    identity: Option<(Vec<u8>, Vec<u8>)>,
+    identity: Option<IdentityPems>,
+}
+
+/// The certificate and the private key of the client.
+#[derive(Clone)]
+struct IdentityPems {
+    certificate: Vec<u8>,
+    key: Vec<u8>,
 }
 
 impl Pems {
     fn with(&self, files: &[Vec<u8>]) -> Self {
         match files {
-            [ca, certificate, key] => Self { ca: ca.clone(), identity: Some((certificate.clone(), key.clone())) },
+            [ca, certificate, key] => Self {
+                ca: ca.clone(),
+                identity: Some(IdentityPems { certificate: certificate.clone(), key: key.clone() }),
+            },
             [ca] => Self { ca: ca.clone(), identity: self.identity.clone() },
             _ => self.clone(),
         }
@@ -53,7 +62,7 @@ impl Pems {
     fn for_grpc(self) -> ClientTlsConfig {
         let config = ClientTlsConfig::new().domain_name(Tls::NODE_NAME).ca_certificate(Certificate::from_pem(self.ca));
         match self.identity {
-            Some((certificate, key)) => config.identity(Identity::from_pem(certificate, key)),
+            Some(IdentityPems { certificate, key }) => config.identity(Identity::from_pem(certificate, key)),
             None => config,
         }
     }
@@ -72,8 +81,8 @@ impl Pems {
         let config = ClientConfig::builder_with_provider(provider);
         let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots);
         Ok(match self.identity {
-            Some((own, key)) => {
-                config.with_client_auth_cert(certificates(&own)?, PrivateKeyDer::from_pem_slice(&key)?)?
+            Some(IdentityPems { certificate, key }) => {
+                config.with_client_auth_cert(certificates(&certificate)?, PrivateKeyDer::from_pem_slice(&key)?)?
             }
             None => config.with_no_client_auth(),
         })
@@ -116,7 +125,7 @@ impl Tls {
     /// Identifies this client by a certificate and its private key.
     #[must_use]
     pub fn identity(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
-        self.fixed.identity = Some((ascii(certificate.as_ref()), ascii(key.as_ref())));
+        self.fixed.identity = Some(IdentityPems { certificate: ascii(certificate.as_ref()), key: ascii(key.as_ref()) });
         self
     }
 

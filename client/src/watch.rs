@@ -19,7 +19,7 @@ use tonic::Streaming;
 use crate::client::Client;
 use crate::error::{Error, ErrorClass, Result};
 use crate::fallback::CLUSTER_CHANGED;
-use crate::nodes::{CallKind, CallSlot};
+use crate::nodes::{Answered, CallKind, CallSlot};
 use crate::route::KnownPrimary;
 use crate::switch::ActivePeriod;
 
@@ -138,10 +138,17 @@ struct Watcher {
     request: v1::WatchRequest,
     /// `None` after the stream broke.
     stream: Option<Stream>,
-    /// With a fallback: the client of both clusters, and the period with which the watch ends.
-    owner: Option<(Client, ActivePeriod)>,
+    /// Set only with a fallback.
+    owner: Option<Owner>,
     /// Whether a broken stream is opened again.
     resumes: bool,
+}
+
+/// The client of both clusters, and the period with which a watch ends.
+#[derive(Clone, Debug)]
+struct Owner {
+    client: Client,
+    period: ActivePeriod,
 }
 
 #[derive(Debug)]
@@ -211,7 +218,7 @@ impl fmt::Debug for Changes {
 
 impl Watcher {
     async fn next(&mut self) -> Result<Option<Change>> {
-        let Some((owner, period)) = self.owner.clone() else { return self.next_here().await };
+        let Some(Owner { client: owner, period }) = self.owner.clone() else { return self.next_here().await };
         tokio::select! {
             biased;
             () = owner.period_ended(period) => {
@@ -350,7 +357,7 @@ impl Client {
             let from_lsn = period.side.position(from_lsn)?;
             let to_lsn = period.side.position(to_lsn)?;
             let watcher = client.watch_here(v1::WatchRequest { from_lsn, to_lsn, ..request.clone() }, end).await?;
-            Ok(Watcher { owner: Some((self.clone(), period)), ..watcher })
+            Ok(Watcher { owner: Some(Owner { client: self.clone(), period }), ..watcher })
         }))
         .await
     }
@@ -362,7 +369,7 @@ impl Client {
 
     async fn open_watch(&self, request: &mut v1::WatchRequest, end: Instant) -> Result<Stream> {
         let wanted = &*request;
-        let ((events, primary, start), slot) = self
+        let Answered { answer: (events, primary, start), slot } = self
             .open_at_primary(CallKind::Watch, end, |a| async move {
                 let mut events = a.kv().watch(wanted.clone()).await?.into_inner();
                 // The first event has no changes. It reports the LSN before the start of the stream.

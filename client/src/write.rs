@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorClass, Result};
 use crate::fallback::Side;
 use crate::nodes::CallKind;
 use crate::pipeline::MESSAGE_BYTES_MAX;
-use crate::read::prefix_range;
+use crate::range::KeyRange;
 use crate::switch::ActivePeriod;
 use crate::transaction::ClusterTimeline;
 
@@ -128,7 +128,7 @@ impl Write {
     /// Deletes all keys that start with `prefix`.
     #[must_use]
     pub fn delete_prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
-        let (start, end) = prefix_range(prefix.into());
+        let KeyRange { start, end } = KeyRange::prefix(prefix.into());
         self.delete_range(start, end)
     }
 
@@ -200,7 +200,8 @@ impl Client {
     /// # Errors
     /// [`crate::Error::class`] tells whether the write was executed.
     pub async fn write(&self, write: Write) -> Result<Written> {
-        Ok(self.write_until(write, self.end()).await?.0)
+        let (written, _skipped) = self.write_until(write, self.end()).await?;
+        Ok(written)
     }
 
     /// The same as [`Client::write`], but also returns which [rewrites](Write::rewrite) were skipped because their lease
@@ -214,6 +215,7 @@ impl Client {
 
     /// Executes a write that times out at `end`. Also returns the numbers of the rewrites that were skipped.
     pub(crate) async fn write_until(&self, mut write: Write, end: Instant) -> Result<(Written, Vec<usize>)> {
+        // All attempts carry the same session and sequence. The cluster recognizes a retry by them, and executes the write once.
         let session = self.sessions().take();
         write.request.session = session.id;
         write.request.sequence = session.sequence;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use mainstay_proto::v1;
 
 use crate::error::{Error, ErrorClass};
+use crate::range::KeyRange;
 
 /// Maximum number of characters of a key in a message.
 const KEY_CHARS_MAX: usize = 200;
@@ -45,10 +46,11 @@ impl Conflicts {
 
 /// Describes the read whose condition was not met.
 pub(super) fn changed(read: &v1::Condition) -> String {
-    match &read.range {
-        None => format!("the key {} has changed", quoted(&read.key)),
-        Some(range) if range.end.is_empty() => format!("the range from {} on has changed", quoted(&read.key)),
-        Some(range) => format!("the range from {} to {} has changed", quoted(&read.key), quoted(&range.end)),
+    let key = quoted(&read.key);
+    let Some(range) = &read.range else { return format!("the key {key} has changed") };
+    match KeyRange::new(&read.key, &range.end).end_key() {
+        None => format!("the range from {key} on has changed"),
+        Some(end) => format!("the range from {key} to {} has changed", quoted(end)),
     }
 }
 

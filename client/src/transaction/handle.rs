@@ -1,4 +1,4 @@
-//! The handle that the function of a transaction calls, and the reads and writes of one attempt.
+//! The handle that the function of a transaction calls, and the reads and writes of one run.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,6 +15,7 @@ use super::view::ReadView;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::lease::Lease;
+use crate::range::KeyRange;
 use crate::read::Entry;
 use crate::write::{Ack, Condition, Write};
 
@@ -30,14 +31,14 @@ pub struct Transaction {
     pub(super) client: Client,
     /// When the transaction times out.
     pub(super) end: Instant,
-    /// How the earlier attempts have ended.
+    /// How the earlier runs have ended.
     pub(super) conflicts: Conflicts,
-    attempt: Arc<Mutex<TransactionAttempt>>,
+    run: Arc<Mutex<TransactionRun>>,
 }
 
 /// The reads and writes of one run of a transaction's function.
 #[derive(Debug, Default)]
-pub(super) struct TransactionAttempt {
+pub(super) struct TransactionRun {
     /// Set by the first read.
     pub(super) view: Option<ReadView>,
     /// Why the view can no longer be read.
@@ -59,9 +60,11 @@ pub(super) struct BufferedWrites {
     pub(super) deleted_ranges: Vec<v1::DeleteRange>,
 }
 
-/// Whether a key is in a range. An empty end is the end of the keyspace.
-pub(super) fn is_within(key: &[u8], start: &[u8], end: &[u8]) -> bool {
-    start <= key && (end.is_empty() || key < end)
+/// The write that ends a run.
+pub(super) struct Commit {
+    pub(super) write: Write,
+    /// How many of the first conditions of the write guard the reads.
+    pub(super) reads: usize,
 }
 
 pub(super) fn unsent_entry(put: &v1::Put) -> Entry {
@@ -74,7 +77,7 @@ impl BufferedWrites {
             Op::Put(put) => drop(self.keys.insert(put.key.clone(), Some(put))),
             Op::Delete(delete) => drop(self.keys.insert(delete.key, None)),
             Op::DeleteRange(range) => {
-                self.keys.retain(|key, _| !is_within(key, &range.start, &range.end));
+                self.keys.retain(|key, _| !KeyRange::new(&range.start, &range.end).contains(key));
                 self.deleted_ranges.push(range);
             }
             Op::Increment(_) => unreachable!("a transaction has no increment"),
@@ -82,7 +85,7 @@ impl BufferedWrites {
     }
 
     pub(super) fn is_in_deleted_range(&self, key: &[u8]) -> bool {
-        self.deleted_ranges.iter().any(|range| is_within(key, &range.start, &range.end))
+        self.deleted_ranges.iter().any(|range| KeyRange::new(&range.start, &range.end).contains(key))
     }
 
     /// Returns the entry of a key, or `Some(None)` if it is deleted. Returns `None` if no buffered write covers it.
@@ -96,14 +99,14 @@ impl BufferedWrites {
     fn into_operations(self) -> Vec<v1::Operation> {
         let keys = self.keys.into_iter().map(|(key, put)| put.map_or(Op::Delete(v1::Delete { key }), Op::Put));
         let ranges = self.deleted_ranges.into_iter().map(Op::DeleteRange);
+        // The ranges come first, because each buffered key is newer than the ranges that contain it.
         ranges.chain(keys).map(|op| v1::Operation { op: Some(op) }).collect()
     }
 }
 
-impl TransactionAttempt {
-    /// Returns the write to commit, and how many of its first conditions guard the reads. Returns `None` if the attempt
-    /// has written nothing.
-    pub(super) fn into_write(self) -> Option<(Write, usize)> {
+impl TransactionRun {
+    /// Returns `None` if the run has written nothing. Its reads are all from one LSN, so they need no check then.
+    pub(super) fn into_commit(self) -> Option<Commit> {
         let mut write = self.commit;
         write.timeline = self.view.map(|view| view.timeline);
         write.request.operations = self.changes.into_operations();
@@ -115,23 +118,23 @@ impl TransactionAttempt {
         });
         // The function's own conditions come last. If its reads are outdated, another run may choose other ones.
         write.request.conditions.splice(..0, keys.chain(self.ranges));
-        (!write.request.operations.is_empty()).then_some((write, reads))
+        (!write.request.operations.is_empty()).then_some(Commit { write, reads })
     }
 }
 
 impl Transaction {
     pub(super) fn new(client: Client, end: Instant, conflicts: Conflicts) -> Self {
-        Self { client, end, conflicts, attempt: Arc::default() }
+        Self { client, end, conflicts, run: Arc::default() }
     }
 
-    pub(super) fn attempt(&self) -> MutexGuard<'_, TransactionAttempt> {
-        self.attempt.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn run(&self) -> MutexGuard<'_, TransactionRun> {
+        self.run.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Ends the attempt and returns it. Fails if it has lost its read view.
-    pub(super) fn finish(&self) -> Result<TransactionAttempt> {
-        let mut run = self.attempt();
-        let finished = TransactionAttempt { is_finished: true, view: run.view, ..TransactionAttempt::default() };
+    /// Ends the run and returns it. Fails if it has lost its read view.
+    pub(super) fn finish(&self) -> Result<TransactionRun> {
+        let mut run = self.run();
+        let finished = TransactionRun { is_finished: true, view: run.view, ..TransactionRun::default() };
         let mut run = std::mem::replace(&mut *run, finished);
         run.view_error.take().map_or(Ok(run), Err)
     }
@@ -139,7 +142,7 @@ impl Transaction {
     /// Returns the LSN of the data that this run reads, or `None` before its first read.
     #[must_use]
     pub fn lsn(&self) -> Option<u64> {
-        self.attempt().view.map(|view| view.convert(view.lsn))
+        self.run().view.map(|view| view.convert(view.lsn))
     }
 
     /// Reads a key.
@@ -164,12 +167,12 @@ impl Transaction {
     /// The same as [`Transaction::get`].
     pub async fn get_many<K: Into<Vec<u8>>>(&self, keys: impl IntoIterator<Item = K>) -> Result<Vec<Entry>> {
         let keys: Vec<Bytes> = keys.into_iter().map(|key| key.into().into()).collect();
-        let own: Vec<_> = keys.iter().map(|key| self.attempt().changes.get(key)).collect();
+        let own: Vec<_> = keys.iter().map(|key| self.run().changes.get(key)).collect();
         let others: Vec<_> =
             keys.iter().zip(&own).filter(|(_, own)| own.is_none()).map(|(key, _)| key.clone()).collect();
         let found = if others.is_empty() { Vec::new() } else { self.read_keys(&others).await? };
         let mut found = found.into_iter().peekable();
-        let mut run = self.attempt();
+        let mut run = self.run();
         let entries = keys.into_iter().zip(own).filter_map(|(key, own)| {
             own.unwrap_or_else(|| {
                 let entry = found.next_if(|entry| entry.key == key);
@@ -182,7 +185,7 @@ impl Transaction {
 
     /// Applies a method of [`Write`] to the commit.
     fn write(&self, change: impl FnOnce(Write) -> Write) {
-        let run = &mut *self.attempt();
+        let run = &mut *self.run();
         assert!(!run.is_finished, "the function of this transaction has already returned");
         run.commit = change(std::mem::take(&mut run.commit));
         run.commit.request.operations.drain(..).filter_map(|operation| operation.op).for_each(|op| run.changes.add(op));

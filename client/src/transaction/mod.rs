@@ -2,6 +2,8 @@
 //!
 //! This file runs the function and commits. `handle` has what the function calls, `view` its reads, and `scan` its scans.
 //! The function must never run again if its commit may have been executed.
+//!
+//! A *run* is one execution of the function, with its commit. An *attempt*, as in the rest of this crate, sends one request to one node.
 
 mod conflict;
 mod handle;
@@ -20,22 +22,23 @@ use crate::retry::random_part;
 use crate::write::Written;
 use conflict::Conflicts;
 pub use handle::Transaction;
-use handle::TransactionAttempt;
+use handle::{Commit, TransactionRun};
 pub(crate) use view::ClusterTimeline;
 
-/// Lower and upper bound for the duration of an attempt, which can also include a failover. The pause after a conflict
+/// Lower and upper bound for the duration of a run, which can also include a failover. The pause after a conflict
 /// is a multiple of that duration.
-const ATTEMPT_TIME: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
-/// Maximum pause after a conflict, in durations of an attempt. About this many transactions can take turns with few
+const RUN_TIME_MIN: Duration = Duration::from_millis(1);
+const RUN_TIME_MAX: Duration = Duration::from_millis(50);
+/// Maximum pause after a conflict, in durations of a run. About this many transactions can take turns with few
 /// conflicts.
-const PAUSE_ATTEMPTS_MAX: u32 = 128;
-/// Maximum time that is reserved for another attempt. A commit that times out would have an unknown outcome.
+const PAUSE_RUNS_MAX: u32 = 128;
+/// Maximum time that is reserved for another run. A commit that times out would have an unknown outcome.
 const RESERVE_MAX: Duration = Duration::from_secs(1);
 
-/// How an attempt of a transaction has ended, unless it has failed.
-enum AttemptEnd<T> {
+/// How a run of a transaction has ended, unless it has failed.
+enum RunEnd<T> {
     Done(T, Option<Written>),
-    /// Nothing was written, and another attempt can succeed. The text says what has changed.
+    /// Nothing was written, and another run can succeed. The text says what has changed.
     Conflict(String),
 }
 
@@ -70,7 +73,8 @@ impl Client {
         E: From<Error>,
         F: Future<Output = std::result::Result<T, E>>,
     {
-        Ok(self.transaction_written(function).await?.0)
+        let (value, _written) = self.transaction_written(function).await?;
+        Ok(value)
     }
 
     /// Runs a transaction like [`Client::transaction`], and also returns the acknowledgement of the commit, or `None`
@@ -96,8 +100,8 @@ impl Client {
                 // The function may have wrapped this error, or ignored it.
                 Err(lost_view) => lost_view.to_string(),
                 Ok(run) => match tx.commit(result?, run).await? {
-                    AttemptEnd::Done(value, written) => return Ok((value, written)),
-                    AttemptEnd::Conflict(conflict) => conflict,
+                    RunEnd::Done(value, written) => return Ok((value, written)),
+                    RunEnd::Conflict(conflict) => conflict,
                 },
             };
             conflicts.add(&conflict);
@@ -117,22 +121,24 @@ impl Transaction {
         if Instant::now() + CALL_TIME_MIN < self.end { Ok(()) } else { Err(self.conflicts.timed_out()) }
     }
 
-    async fn commit<T>(&self, value: T, run: TransactionAttempt) -> Result<AttemptEnd<T>> {
-        let Some((write, reads)) = run.into_write() else { return Ok(AttemptEnd::Done(value, None)) };
+    async fn commit<T>(&self, value: T, run: TransactionRun) -> Result<RunEnd<T>> {
+        let Some(Commit { write, reads }) = run.into_commit() else { return Ok(RunEnd::Done(value, None)) };
         self.check_time()?;
         let read_conditions = write.request.conditions[..reads].to_vec();
         let error = match self.client.write_until(write, self.end).await {
-            Ok((written, _)) => return Ok(AttemptEnd::Done(value, Some(written))),
+            Ok((written, _)) => return Ok(RunEnd::Done(value, Some(written))),
+            // The client has retried the commit as far as it may. If the outcome is unknown, another run could apply the writes twice.
             Err(error) if error.class() != ErrorClass::NeverRetry => return Err(self.conflicts.explain(error)),
             Err(error) => error,
         };
         match error.code() {
+            // The function has added this condition itself, so the failure is no conflict. It numbers its own conditions from 0.
             "CONDITION_FAILED" if error.current().is_some_and(|current| current.condition >= reads) => {
                 Err(error.without_first_conditions(reads))
             }
             "CONDITION_FAILED" | CLUSTER_CHANGED => {
                 let read = error.current().and_then(|current| read_conditions.get(current.condition));
-                Ok(AttemptEnd::Conflict(read.map_or_else(|| error.to_string(), conflict::changed)))
+                Ok(RunEnd::Conflict(read.map_or_else(|| error.to_string(), conflict::changed)))
             }
             _ => Err(error),
         }
@@ -142,8 +148,8 @@ impl Transaction {
 /// Returns the longest pause after this many runs, of which the last one has taken `took`. Returns `None` if it is too late for another.
 fn pause_after(runs: u32, took: Duration, left: Duration) -> Option<Duration> {
     let spare = left.checked_sub(CALL_TIME_MIN + (took * 2).min(RESERVE_MAX))?;
-    let multiple = 4_u32.saturating_pow(runs).min(PAUSE_ATTEMPTS_MAX);
-    Some((took.clamp(ATTEMPT_TIME.0, ATTEMPT_TIME.1) * multiple).min(spare / 4))
+    let multiple = 4_u32.saturating_pow(runs).min(PAUSE_RUNS_MAX);
+    Some((took.clamp(RUN_TIME_MIN, RUN_TIME_MAX) * multiple).min(spare / 4))
 }
 
 #[cfg(test)]

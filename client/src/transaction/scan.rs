@@ -11,11 +11,12 @@ use prost::bytes::Bytes;
 use tonic::Status;
 
 use super::Transaction;
-use super::handle::{BufferedWrites, is_within, unsent_entry};
+use super::handle::{BufferedWrites, unsent_entry};
 use super::view::{Page, ReadAt};
 use crate::attempt::Attempt;
 use crate::error::{Error, ErrorClass, Result};
 use crate::nodes::CallKind;
+use crate::range::{KeyRange, successor};
 use crate::read::{Entry, ReadOptions, Scan};
 
 /// Number of entries in the first page of a scan without a limit. Many functions take only the first entry.
@@ -30,8 +31,8 @@ struct Cursor {
     tx: Transaction,
     /// The whole range. Its limit is that of the next page.
     request: v1::ScanRequest,
-    /// The start and the end of the part that was not fetched yet.
-    unfetched: Option<(Bytes, Bytes)>,
+    /// The part that was not fetched yet.
+    unfetched: Option<KeyRange<Bytes>>,
     fetched: VecDeque<v1::KeyValue>,
     /// The transaction's writes from before the scan. The scan removes each key that it passes.
     changes: BufferedWrites,
@@ -40,7 +41,7 @@ struct Cursor {
     /// The LSN of the stored keys, and how many of them the scan has passed.
     lsn: u64,
     passed: u64,
-    /// Index of this scan's condition in `TransactionAttempt::ranges`.
+    /// Index of this scan's condition in `TransactionRun::ranges`.
     index: Option<usize>,
 }
 
@@ -54,12 +55,10 @@ impl Transaction {
     /// The stream has those of [`Transaction::get`], and `BAD_REQUEST` if the scan has [options](Scan::read).
     pub fn scan(&self, scan: Scan) -> impl Stream<Item = Result<Entry>> + Send + Unpin + use<> {
         let Scan { request, options } = scan;
-        let start = request.start.clone();
-        let end = request.end.clone();
-        let own = &self.attempt().changes;
-        let keys = own.keys.range((Bound::Included(start.clone()), Bound::Unbounded));
-        let keys =
-            keys.take_while(|(key, _)| is_within(key, &start, &end)).map(|(key, put)| (key.clone(), put.clone()));
+        let range = KeyRange::new(request.start.clone(), request.end.clone());
+        let own = &self.run().changes;
+        let keys = own.keys.range((Bound::Included(range.start.clone()), Bound::Unbounded));
+        let keys = keys.take_while(|(key, _)| range.contains(key)).map(|(key, put)| (key.clone(), put.clone()));
         let changes = BufferedWrites { keys: keys.collect(), deleted_ranges: own.deleted_ranges.clone() };
         let (left, limit) = match request.limit {
             0 => (u64::MAX, FIRST_PAGE_ENTRIES),
@@ -68,7 +67,7 @@ impl Transaction {
         let cursor = Cursor {
             tx: self.clone(),
             request: v1::ScanRequest { limit, ..request },
-            unfetched: Some((start, end)),
+            unfetched: Some(range),
             fetched: VecDeque::new(),
             changes,
             left,
@@ -85,11 +84,6 @@ impl Transaction {
             Ok(cursor.next().await?.map(|entry| (entry, cursor)))
         }))
     }
-}
-
-/// Returns the first key after `key`.
-fn successor(key: &[u8]) -> Bytes {
-    [key, &[0]].concat().into()
 }
 
 impl Cursor {
@@ -131,7 +125,7 @@ impl Cursor {
     fn note_read(&mut self, start: Bytes, end: Bytes) {
         let range = Some(v1::ScannedRange { end, lsn: self.lsn, keys: self.passed });
         let condition = v1::Condition { key: start, expect: None, range };
-        let ranges = &mut self.tx.attempt().ranges;
+        let ranges = &mut self.tx.run().ranges;
         let index = *self.index.get_or_insert(ranges.len());
         match ranges.get_mut(index) {
             Some(earlier) => *earlier = condition,
@@ -140,13 +134,12 @@ impl Cursor {
     }
 
     async fn fetch(&mut self) -> Result<()> {
-        let Some((start, end)) = self.unfetched.take() else { return Ok(()) };
-        let request = v1::ScanRequest { start: start.clone(), end: end.clone(), ..self.request.clone() };
+        let Some(range) = self.unfetched.take() else { return Ok(()) };
+        let request = v1::ScanRequest { start: range.start.clone(), end: range.end.clone(), ..self.request.clone() };
         let page = self.tx.read(CallKind::Scan, |a, at| fetch_page(a, request.clone(), at)).await?;
         self.unfetched = page.entries.last().filter(|_| !page.is_last).and_then(|last| match request.reverse {
-            // An empty end would mean all keys.
-            true => (!last.key.is_empty()).then(|| (start, last.key.clone())),
-            false => Some((successor(&last.key), end)),
+            true => range.before(&last.key),
+            false => Some(range.after(&last.key)),
         });
         self.request.limit = (request.limit * PAGE_GROWTH).min(PAGE_ENTRIES_MAX);
         self.fetched = page.entries.into();

@@ -7,10 +7,14 @@ use tonic::Status;
 use super::Transaction;
 use crate::attempt::Attempt;
 use crate::client::Client;
+use crate::cluster::timeline_start_of;
 use crate::error::{Error, ErrorClass, Result, refusal};
 use crate::fallback::CLUSTER_CHANGED;
-use crate::nodes::CallKind;
+use crate::nodes::{Answered, CallKind};
 use crate::switch::ActivePeriod;
+
+/// A value of `at_time_us` that is after all commits, so that a get reads the newest data.
+const END_OF_TIME_US: u64 = u64::MAX;
 
 /// The cluster and the timeline of a read. Its LSN and its versions mean nothing elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +26,7 @@ pub(crate) struct ClusterTimeline {
 
 impl ClusterTimeline {
     fn of(period: ActivePeriod, attempt: &Attempt) -> Self {
-        Self { period, start: (attempt.primary.rank >> 64) as u64 }
+        Self { period, start: timeline_start_of(attempt.primary.rank) }
     }
 
     /// Fails if an attempt would go to a cluster or timeline other than the given one.
@@ -39,7 +43,7 @@ impl ClusterTimeline {
     }
 }
 
-/// The timeline and the LSN at which an attempt reads.
+/// The timeline and the LSN at which a run reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReadView {
     pub(super) timeline: ClusterTimeline,
@@ -68,11 +72,18 @@ pub(super) struct Page {
     pub(super) is_last: bool,
 }
 
+/// A page, and the view from which it was read.
+struct PageInView {
+    page: Page,
+    view: ReadView,
+}
+
 impl Transaction {
     pub(super) async fn read_keys(&self, keys: &[Bytes]) -> Result<Vec<v1::KeyValue>> {
         let get = |a: Attempt, ReadAt { at_lsn, settled }| async move {
-            // In mode `async`, a get waits only for the acknowledged writes of its own keys, unless it names a time.
-            let at_time_us = if at_lsn == 0 { u64::MAX } else { 0 };
+            // In mode `async`, a get waits only for the acknowledged writes of its own keys, unless it names a time. The
+            // first read fixes the LSN for all other keys of the run, so it must wait for their writes, too.
+            let at_time_us = if at_lsn == 0 { END_OF_TIME_US } else { 0 };
             let request = v1::GetRequest { keys: keys.to_vec(), at_lsn, at_time_us, settled, ..Default::default() };
             let read = a.get(&request).await?;
             Ok(Page { entries: read.found, lsn: read.lsn, is_last: true })
@@ -92,21 +103,26 @@ impl Transaction {
                 None => at(&self.client, ActivePeriod::default()).await,
                 Some(fallback) => Box::pin(fallback.repeat(self.end, at)).await,
             };
-            let (mut page, view) = read.map_err(|error| self.conflicts.explain(error)).inspect_err(|error| {
-                if matches!(error.code(), "HISTORY_GONE" | CLUSTER_CHANGED) {
-                    self.attempt().view_error = Some(error.clone());
-                }
-            })?;
+            let PageInView { mut page, view } = read.map_err(|error| self.note_failed_read(error))?;
             // Of concurrent first reads, the fastest one counts, and the others are repeated.
-            if *self.attempt().view.get_or_insert(view) == view {
+            if *self.run().view.get_or_insert(view) == view {
                 page.entries.iter_mut().for_each(|entry| entry.version = view.convert(entry.version));
                 return Ok(Page { lsn: view.convert(page.lsn), ..page });
             }
         }
     }
 
+    /// Remembers if the view is lost, because the function may ignore the error. Returns the error for the function.
+    fn note_failed_read(&self, error: Error) -> Error {
+        let error = self.conflicts.explain(error);
+        if matches!(error.code(), "HISTORY_GONE" | CLUSTER_CHANGED) {
+            self.run().view_error = Some(error.clone());
+        }
+        error
+    }
+
     fn readable_view(&self) -> Result<Option<ReadView>> {
-        let run = self.attempt();
+        let run = self.run();
         if run.is_finished {
             let text = "the function of this transaction has already returned";
             return Err(Error::new(ErrorClass::NeverRetry, "BAD_REQUEST", text));
@@ -122,7 +138,7 @@ impl Transaction {
         known: Option<ReadView>,
         kind: CallKind,
         call: &impl Fn(Attempt, ReadAt) -> F,
-    ) -> Result<(Page, ReadView)>
+    ) -> Result<PageInView>
     where
         F: Future<Output = std::result::Result<Page, Status>>,
     {
@@ -135,9 +151,9 @@ impl Transaction {
             let timeline = ClusterTimeline::of(period, &a);
             let page = call(a, at).await?;
             let view = known.unwrap_or(ReadView { timeline, lsn: page.lsn });
-            Ok((page, view))
+            Ok(PageInView { page, view })
         };
-        let (read, _) = client.open_at_primary(kind, self.end, attempt).await?;
+        let Answered { answer: read, .. } = client.open_at_primary(kind, self.end, attempt).await?;
         client.outcomes().settle(unsettled);
         Ok(read)
     }
