@@ -3,7 +3,8 @@
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
-use mainstay_client::{Client, Scan, Write, Written};
+use mainstay_client::{Client, Write, Written};
+use mainstay_engine::{KeyBound, KeyRange};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::{counted, counted_as};
 use serde::Serialize;
@@ -11,6 +12,7 @@ use serde::Serialize;
 use super::bulk::BulkWriter;
 use super::keys::{KeySelection, KeysArgs};
 use super::put::{AckLevel, ConditionArgs, show};
+use super::ranges::scan_of;
 use super::undo::series_command;
 use crate::failure::usage;
 use crate::notation::Notation;
@@ -68,46 +70,46 @@ struct DryRunOutput {
 pub(crate) async fn run(global: &GlobalArgs, args: DeleteArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let notation = args.notation;
-    let (start, end, question) = match args.range.as_deref() {
+    let (range, question) = match args.range.as_deref() {
         Some([start, end]) => {
-            let first = notation.decode(start)?;
-            let last = notation.decode(end)?;
-            if !last.is_empty() && last <= first {
+            let range = KeyRange::decode(notation.decode(start)?, notation.decode(end)?);
+            if range.is_empty() {
                 return Err(usage(format!("--range: END {end:?} is not after START {start:?}")));
             }
-            if (first.is_empty() || last.is_empty()) && !args.all {
+            if (range.start.is_empty() || range.end == KeyBound::End) && !args.all {
                 let text = "--range: START or END is empty; if it comes from a variable, check that it is set. To delete all keys up to \
                             that end of the keyspace, add --all";
                 return Err(usage(text));
             }
-            (first, last, Some(format!("Delete all keys from {start:?} up to {end:?}?")))
+            (range, Some(format!("Delete all keys from {start:?} up to {end:?}?")))
         }
         Some(_) => return Err(usage("give --range only once")),
         None => {
             let keys = args.keys.keys_to_change(args.all)?;
             keys.advice().into_iter().for_each(output::eprint);
-            let (start, end) = keys.range(notation)?;
+            let range = keys.range(notation)?;
             let question = match keys {
                 KeySelection::One(_) => None,
                 KeySelection::Prefix("") => Some("Delete ALL keys?".to_owned()),
                 KeySelection::Prefix(prefix) => Some(format!("Delete all keys that start with {prefix:?}?")),
             };
-            (start, end, question)
+            (range, question)
         }
     };
     let is_range = question.is_some();
+    let start = &range.start[..];
     // An unset variable must still stop a script.
     if !is_range && start.is_empty() && client.get("").await?.is_none() {
         return Err(usage("the key is empty, and no such key exists"));
     }
-    let write = match (is_range, args.conditions.condition(&start, notation)?) {
+    let write = match (is_range, args.conditions.condition(start, notation)?) {
         (true, Some(_)) => return Err(usage("conditions need a single KEY, not a range")),
-        (true, None) => Write::new().delete_range(&start[..], &end[..]),
-        (false, Some(condition)) => Write::new().delete(&start[..]).condition(condition),
-        (false, None) => Write::new().delete(&start[..]),
+        (true, None) => Write::new().delete_range(start, range.end.encoded()),
+        (false, Some(condition)) => Write::new().delete(start).condition(condition),
+        (false, None) => Write::new().delete(start),
     };
     if args.dry_run {
-        let keys = count(&client, start, end).await?;
+        let keys = count(&client, &range).await?;
         output::print(global.output, &DryRunOutput { dry_run: true, keys }, || {
             format!("would delete {}", counted(keys, "key"))
         })?;
@@ -122,7 +124,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: DeleteArgs) -> anyhow::Result
     let bulk = BulkWriter::new(client, args.ack);
     let written = match bulk.write(write).await {
         // A linked cluster keeps a tombstone for each key, and one write cannot have any number of them.
-        Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, &args, start, &end).await?.ok_or(e)?,
+        Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, &args, range).await?.ok_or(e)?,
         written => written?.0,
     };
     if is_range {
@@ -152,12 +154,7 @@ impl Drop for Parts<'_> {
 }
 
 /// Deletes a range in several writes. Returns the last one, or `None` if the range has no keys.
-async fn in_parts(
-    bulk: &BulkWriter,
-    args: &DeleteArgs,
-    mut start: Vec<u8>,
-    end: &[u8],
-) -> anyhow::Result<Option<Written>> {
+async fn in_parts(bulk: &BulkWriter, args: &DeleteArgs, mut rest: KeyRange) -> anyhow::Result<Option<Written>> {
     let mut parts = Parts { args, keys: 0, lsns: None };
     let mut last = None;
     let partly = |deleted| {
@@ -165,21 +162,21 @@ async fn in_parts(
     };
     // Each part begins with the last key of the one before. So `undo` and `restore` know that they belong together.
     let mut write = Write::new();
-    while let Some(keys) = next_part(&bulk.client, &start, end).await.with_context(|| partly(parts.keys))? {
+    while let Some(keys) = next_part(&bulk.client, &rest).await.with_context(|| partly(parts.keys))? {
         let part = keys.iter().fold(write, |write, key| write.delete(&key[..]));
         let lsn = last.insert(bulk.write(part).await.with_context(|| partly(parts.keys))?.0).lsn;
         parts.lsns = Some((parts.lsns.map_or(lsn, |(first, _)| first), lsn));
         parts.keys += keys.len() as u64;
-        start = keys.into_iter().next_back().unwrap_or_default();
-        write = Write::new().delete(&start[..]);
-        start.push(0);
+        rest.start = keys.into_iter().next_back().unwrap_or_default();
+        write = Write::new().delete(&rest.start[..]);
+        rest.start.push(0);
     }
     Ok(last)
 }
 
 /// Returns the first keys of a range, or `None` if it has no keys.
-async fn next_part(client: &Client, start: &[u8], end: &[u8]) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
-    let mut entries = client.scan(Scan::range(start, end).keys_only().limit(PART_KEYS)).await?;
+async fn next_part(client: &Client, range: &KeyRange) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
+    let mut entries = client.scan(scan_of(range).keys_only().limit(PART_KEYS)).await?;
     let mut keys = Vec::new();
     let mut bytes = 0;
     while bytes < PART_BYTES
@@ -191,9 +188,9 @@ async fn next_part(client: &Client, start: &[u8], end: &[u8]) -> anyhow::Result<
     Ok(Some(keys).filter(|keys| !keys.is_empty()))
 }
 
-async fn count(client: &Client, start: Vec<u8>, end: Vec<u8>) -> anyhow::Result<u64> {
+async fn count(client: &Client, range: &KeyRange) -> anyhow::Result<u64> {
     let mut keys = 0;
-    let mut entries = client.scan(Scan::range(start, end).keys_only()).await?;
+    let mut entries = client.scan(scan_of(range).keys_only()).await?;
     while entries.next().await?.is_some() {
         keys += 1;
     }

@@ -3,8 +3,8 @@
 
 use clap::Args;
 use mainstay_client::Metadata;
+use mainstay_engine::KeyRange;
 use mainstay_node::codes::Exit;
-use mainstay_node::service::prefix_end;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::size;
 use mainstay_status::format::text::base64;
@@ -110,7 +110,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ExportArgs) -> anyhow::Result
     let past = Past::new(global, &args.past, prefix)?;
     let options = past.read_options(args.read).await?;
     let mut keys = PastKeys::new(&past, prefix, options.at_lsn);
-    let mut entries = keys.read(options, &(prefix.to_vec(), prefix_end(prefix))).await?;
+    let mut entries = keys.read(options, &KeyRange::prefix(prefix)).await?;
     let mut out = RecordOutput::open()?;
     let mut progress = Progress::bytes("export", 0);
     let mut records = 0u64;

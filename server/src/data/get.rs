@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mainstay_client::Entry;
+use mainstay_engine::KeyRange;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::escape;
 use mainstay_status::format::json::json_line;
@@ -115,7 +116,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: GetArgs) -> anyhow::Result<Ex
 async fn get_at(past: &Past<'_>, key: Vec<u8>, args: ReadArgs) -> anyhow::Result<Option<Entry>> {
     let options = past.read_options(args).await?;
     let mut keys = PastKeys::new(past, &key, options.at_lsn);
-    let end = [&key[..], &[0]].concat();
-    let found = keys.read(options, &(key, end)).await?.next().await?;
+    let mut entries = keys.read(options, &KeyRange::only(&key)).await?;
+    let found = entries.next().await?;
     Ok(found.map(|(entry, _)| entry))
 }

@@ -2,7 +2,7 @@
 //! only for commands that list keys, so that `delete user` never deletes `user/1`.
 
 use clap::Args;
-use mainstay_node::service::prefix_end;
+use mainstay_engine::KeyRange;
 
 use crate::failure::usage;
 use crate::notation::Notation;
@@ -74,19 +74,10 @@ impl KeysArgs {
 }
 
 impl KeySelection<'_> {
-    /// Returns the start and the exclusive end of the keys.
-    pub(super) fn range(self, notation: Notation) -> anyhow::Result<(Vec<u8>, Vec<u8>)> {
+    pub(super) fn range(self, notation: Notation) -> anyhow::Result<KeyRange> {
         Ok(match self {
-            KeySelection::One(key) => {
-                let key = notation.any_key(key)?;
-                let end = [&key[..], &[0]].concat();
-                (key, end)
-            }
-            KeySelection::Prefix(prefix) => {
-                let prefix = notation.decode(prefix)?;
-                let end = prefix_end(&prefix);
-                (prefix, end)
-            }
+            KeySelection::One(key) => KeyRange::only(&notation.any_key(key)?),
+            KeySelection::Prefix(prefix) => KeyRange::prefix(&notation.decode(prefix)?),
         })
     }
 

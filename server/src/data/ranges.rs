@@ -1,13 +1,11 @@
 //! Ranges of keys, for the commands that follow what a write has covered.
 
-use mainstay_client::Operation;
+use mainstay_client::{Operation, Scan};
+use mainstay_engine::{KeyBound, KeyRange};
 
-/// The first key, and the key after the last one. An empty end is the end of the keyspace.
-pub(super) type KeyRange = (Vec<u8>, Vec<u8>);
-
-/// Whether a key comes before the end of a range.
-pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
-    end.is_empty() || key < end
+/// Returns the request for a scan of a range.
+pub(super) fn scan_of(range: &KeyRange) -> Scan {
+    Scan::range(&range.start[..], range.end.encoded())
 }
 
 pub(super) fn common_prefix<'a>(keys: impl Iterator<Item = &'a [u8]>) -> &'a [u8] {
@@ -16,10 +14,14 @@ pub(super) fn common_prefix<'a>(keys: impl Iterator<Item = &'a [u8]>) -> &'a [u8
 }
 
 /// Returns the longest prefix that all keys of a range have.
-pub(super) fn prefix_of<'a>(start: &'a [u8], end: &'a [u8]) -> &'a [u8] {
-    let common = common_prefix([start, end].into_iter());
-    let longer = start.get(..=common.len());
-    longer.filter(|longer| mainstay_node::service::prefix_end(longer) == end).unwrap_or(common)
+pub(super) fn prefix_of(range: KeyRange<&[u8]>) -> &[u8] {
+    let common = match range.end {
+        KeyBound::Key(end) => common_prefix([range.start, end].into_iter()),
+        KeyBound::End => &[],
+    };
+    // The end is not in the range, so the prefix can have one more byte: all keys from `ab` to `ac` begin with `ab`.
+    let longer = range.start.get(..=common.len());
+    longer.filter(|longer| KeyRange::prefix(longer).end.borrowed() == range.end).unwrap_or(common)
 }
 
 /// Returns the keys that an operation covers.
@@ -27,26 +29,26 @@ pub(super) fn range_of(operation: Operation) -> KeyRange {
     match operation {
         Operation::Put { key, .. } | Operation::Delete { key } => {
             let end = [&key[..], &[0]].concat();
-            (key, end)
+            KeyRange::between(key, end)
         }
-        Operation::DeleteRange { start, end } => (start, end),
+        Operation::DeleteRange { start, end } => KeyRange::decode(start, end),
     }
 }
 
 /// Returns the parts of the ranges that are selected, in order and without overlap.
-pub(super) fn within(mut ranges: Vec<KeyRange>, (first, last): &KeyRange) -> Vec<KeyRange> {
-    ranges.sort_unstable();
+pub(super) fn within(mut ranges: Vec<KeyRange>, selected: &KeyRange) -> Vec<KeyRange> {
+    // Of the ranges with one start, a range without an end comes first, so that the others do not split it.
+    ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start).then_with(|| a.end.key().cmp(&b.end.key())));
     let mut parts: Vec<KeyRange> = Vec::new();
-    for (start, end) in ranges {
-        let covered = parts.last().map(|(_, end)| end);
-        if covered.is_some_and(Vec::is_empty) {
-            break;
-        }
-        let start = start.max(covered.unwrap_or(first).clone());
-        let end = if !end.is_empty() && is_before(&end, last) { end } else { last.clone() };
-        if is_before(&start, &end) {
-            parts.push((start, end));
-        }
+    for range in ranges {
+        let start = match parts.last().map(|part| &part.end) {
+            None => &selected.start,
+            Some(KeyBound::Key(covered)) => covered,
+            Some(KeyBound::End) => break,
+        };
+        let uncovered = KeyRange { start: &start[..], end: selected.end.borrowed() };
+        let part = range.borrowed().intersection(&uncovered).map(|part| part.to_vec());
+        parts.extend(part);
     }
     parts
 }
@@ -58,12 +60,13 @@ mod tests {
     #[test]
     fn each_selected_key_is_in_one_range() {
         let all = |text: &str| -> Vec<KeyRange> {
-            text.split(' ').filter_map(|r| r.split_once('-')).map(|(a, b)| (a.into(), b.into())).collect()
+            text.split(' ').filter_map(|r| r.split_once('-')).map(|(a, b)| KeyRange::decode(a, b).to_vec()).collect()
         };
         for (written, selected, expected) in [
             ("c-d a-b", "-", "a-b c-d"),
             ("a-e b-c d-g", "-", "a-e e-g"),
             ("a- b-c", "-", "a-"),
+            ("a-c a-", "-", "a-"),
             ("a-c d- x-y", "b-f", "b-c d-f"),
             ("a-b", "c-d", ""),
         ] {

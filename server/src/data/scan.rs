@@ -4,7 +4,8 @@
 use std::io::Write;
 
 use clap::Args;
-use mainstay_client::{Entry, Scan};
+use mainstay_client::Entry;
+use mainstay_engine::KeyRange;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::size;
@@ -13,6 +14,7 @@ use serde::Serialize;
 
 use super::get::ReadArgs;
 use super::keys::{KeySelection, PrefixArgs};
+use super::ranges::scan_of;
 use crate::notation::{JsonValue, Notation};
 use crate::output::{self, OutputFormat};
 use crate::{GlobalArgs, connect};
@@ -70,13 +72,13 @@ struct Line<'a> {
 pub(crate) async fn run(global: &GlobalArgs, args: ScanArgs) -> anyhow::Result<Exit> {
     let notation = args.notation;
     let bound = |text: &Option<String>| notation.decode(text.as_deref().unwrap_or_default());
-    let (start, end) = match args.prefix.text()? {
-        "" => (bound(&args.start)?, bound(&args.end)?),
+    let range = match args.prefix.text()? {
+        "" => KeyRange::decode(bound(&args.start)?, bound(&args.end)?),
         prefix => KeySelection::Prefix(prefix).range(notation)?,
     };
     let client = connect::client(global)?;
     let options = connect::read_options(&client, args.read, async |time_us| Ok(client.lsn_at(time_us).await?)).await?;
-    let mut scan = Scan::range(start, end).read(options);
+    let mut scan = scan_of(&range).read(options);
     if let Some(limit) = args.limit {
         scan = scan.limit(limit);
     }

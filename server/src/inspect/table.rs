@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use mainstay_engine::Lsn;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::inspect::{self, EntryView, Finding, SpacedKey, TableOrigin, TableView, TablesCheck};
 use mainstay_engine::table::table_name;
 use mainstay_engine::value::Value;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::plural::{counted, counted_as};
@@ -330,12 +330,13 @@ struct EntryLine<'a> {
 fn entries(format: OutputFormat, view: &TableView, args: &TableArgs) -> anyhow::Result<Exit> {
     let start = args.start.as_deref().unwrap_or_default();
     let end = args.end.as_deref().unwrap_or_default();
-    if !end.is_empty() && end <= start {
+    let keys = KeyRange::decode(start.as_bytes(), end.as_bytes());
+    if keys.is_empty() {
         return Err(failure::usage("--end must be after --start"));
     }
-    let bounded = args.keyspace.is_some() || !start.is_empty() || !end.is_empty();
+    let bounded = args.keyspace.is_some() || keys != KeyRange::all();
     let space = Keyspace(args.keyspace.unwrap_or(Keyspace::USER.0));
-    let mut entries = view.entries(bounded.then_some((space, start.as_bytes()..end.as_bytes())));
+    let mut entries = view.entries(bounded.then_some((space, keys.start..keys.end.encoded())));
     let mut out = output::stdout();
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     while remaining > 0 {

@@ -1,7 +1,7 @@
 //! The tables of `mainstay top` that contain keys: the busiest keys, and the slow requests.
 
 use mainstay_client::{BusyKey, Client, Error, Rates, SlowRequest, TrafficResponse};
-use mainstay_node::service::prefix_end;
+use mainstay_engine::{KeyBound, KeyRange};
 use mainstay_proto::typed::Role;
 use mainstay_status::EndpointResponse;
 use mainstay_status::format::size::{bytes, millis};
@@ -99,15 +99,23 @@ fn plus(more: u64) -> String {
     if more > 0 { format!(" +{more}") } else { String::new() }
 }
 
+/// Describes a range in the shortest way.
+fn range_text(range: KeyRange<&[u8]>) -> String {
+    let start = range.start;
+    match range.end {
+        _ if range == KeyRange::all() => "all keys".to_owned(),
+        _ if range == KeyRange::prefix(start).borrowed() => prefix(start),
+        _ if range == KeyRange::only(start).borrowed() => escaped(start),
+        KeyBound::End => format!("from {}", escaped(start)),
+        KeyBound::Key(end) => format!("{} to {}", escaped(start), escaped(end)),
+    }
+}
+
 pub(super) fn slow_lines(requests: &[SlowRequest], columns: usize) -> Vec<Line> {
     let row = |r: &SlowRequest| {
         let keys = match &r.end {
             None => escaped(&r.key),
-            Some(end) if end.is_empty() && r.key.is_empty() => "all keys".to_owned(),
-            Some(end) if *end == prefix_end(&r.key) => prefix(&r.key),
-            Some(end) if end.is_empty() => format!("from {}", escaped(&r.key)),
-            Some(end) if end.strip_suffix(&[0]) == Some(&r.key) => escaped(&r.key),
-            Some(end) => format!("{} to {}", escaped(&r.key), escaped(end)),
+            Some(end) => range_text(KeyRange::decode(&r.key, end)),
         };
         let request = format!("{} {keys}{}", r.operation, plus(r.more_keys));
         let took = millis(r.duration_us / 1000);

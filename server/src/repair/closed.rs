@@ -21,7 +21,7 @@ use mainstay_replication::driver::SCRATCH_DIR;
 use mainstay_status::format::text::hex;
 use mainstay_tasks::spawn_blocking;
 
-use super::{DamageReport, DamagedTableRow, KeyRange, NodeDamage, key};
+use super::{DamageReport, DamagedTableRow, NodeDamage, TableKeys, key};
 use crate::failure::Hint;
 
 /// Size of one part when a file is sent to a node, in bytes.
@@ -123,7 +123,7 @@ fn row(fs: &Arc<dyn Fs>, file: &TableFile, finding: &Finding) -> DamagedTableRow
     let properties = TableView::open(fs, &finding.path).ok().map(|t| t.properties());
     let (first, last) = properties.as_ref().map_or_else(Default::default, |p| p.lsns);
     let spaced = |k: &SpacedKey| key(&[&[k.keyspace.0][..], &k.key].concat());
-    let keys = properties.and_then(|p| p.keys).map(|(a, b)| KeyRange { first: spaced(&a), last: spaced(&b) });
+    let keys = properties.and_then(|p| p.keys).map(|(a, b)| TableKeys { first: spaced(&a), last: spaced(&b) });
     DamagedTableRow {
         id: format!("{:032x}", file.id),
         file: finding.path.display().to_string(),

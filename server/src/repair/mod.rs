@@ -148,7 +148,7 @@ pub(crate) struct DamagedTableRow {
     pub(crate) bytes: u64,
     pub(super) blake3: String,
     pub(crate) entries: u64,
-    pub(crate) keys: Option<KeyRange>,
+    pub(crate) keys: Option<TableKeys>,
     pub(crate) min_lsn: u64,
     pub(crate) max_lsn: u64,
     /// Source of the good copy; `None` if the table is still damaged.
@@ -157,8 +157,9 @@ pub(crate) struct DamagedTableRow {
     pub(crate) error: Option<String>,
 }
 
+/// The lowest and the highest key of a table, as they are printed.
 #[derive(Serialize)]
-pub(crate) struct KeyRange {
+pub(crate) struct TableKeys {
     pub(crate) first: String,
     pub(crate) last: String,
 }
@@ -174,7 +175,7 @@ pub(crate) fn key(with_space: &[u8]) -> String {
 
 impl From<&DamagedTable> for DamagedTableRow {
     fn from(t: &DamagedTable) -> Self {
-        let keys = KeyRange { first: key(&t.min_key), last: key(&t.max_key) };
+        let keys = TableKeys { first: key(&t.min_key), last: key(&t.max_key) };
         Self {
             id: hex(&t.id),
             file: t.path.clone(),

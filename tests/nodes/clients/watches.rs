@@ -1,8 +1,8 @@
 //! Many watches on one node: each gets exactly its changes, wherever it starts and however slowly it reads.
 
 use mainstay_client::{Client, Operation, Write};
+use mainstay_engine::KeyRange;
 use mainstay_engine::rng::{OsRng, Rng, SeededRng};
-use mainstay_node::service::prefix_end;
 use mainstay_proto::v1::WatchRequest;
 use mainstay_proto::v1::kv_client::KvClient;
 use tokio::time::timeout;
@@ -25,7 +25,11 @@ fn seen(operation: &Operation, prefix: &[u8]) -> Option<Operation> {
         Operation::Put { key, .. } | Operation::Delete { key } => key.starts_with(prefix).then(|| operation.clone()),
         Operation::DeleteRange { start, end } => {
             let start = start.clone().max(prefix.to_vec());
-            let end = [end.clone(), prefix_end(prefix)].into_iter().filter(|end| !end.is_empty()).min().unwrap();
+            let end = [end.clone(), KeyRange::prefix(prefix).end.into_encoded()]
+                .into_iter()
+                .filter(|end| !end.is_empty())
+                .min()
+                .unwrap();
             (start < end).then_some(Operation::DeleteRange { start, end })
         }
     }

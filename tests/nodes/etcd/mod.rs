@@ -19,6 +19,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use bytes::Bytes;
+use mainstay_engine::KeyRange;
 use mainstay_proto::etcd::RangeRequest;
 use tonic::transport::Channel;
 
@@ -51,7 +52,7 @@ pub(crate) fn bytes(text: impl AsRef<[u8]>) -> Bytes {
 }
 
 pub(crate) fn prefix(prefix: &str) -> RangeRequest {
-    let range_end = mainstay_node::service::prefix_end(prefix.as_bytes()).into();
+    let range_end = KeyRange::prefix(prefix.as_bytes()).end.into_encoded().into();
     RangeRequest { key: bytes(prefix), range_end, ..RangeRequest::default() }
 }
 

@@ -6,10 +6,11 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use mainstay_client::{Change, KeyChange, Operation};
+use mainstay_engine::KeyRange;
 use mainstay_node::service::HISTORY_VALUE_BYTES;
 
 use crate::data::past::{Past, PastKeys, PastWrites};
-use crate::data::ranges::{KeyRange, is_before, within};
+use crate::data::ranges::within;
 
 /// Maximum memory for the writes from which the list is made, and what an operation costs besides its bytes.
 const BYTES_MAX: usize = 64 << 20;
@@ -50,7 +51,7 @@ impl WriteEffects {
         let mut ranges = Vec::new();
         for operation in operations {
             match operation {
-                Operation::Put { key, .. } | Operation::Delete { key } if !is_before(&key, &selected.1) => {}
+                Operation::Put { key, .. } | Operation::Delete { key } if !selected.end.is_after(&key) => {}
                 Operation::Put { key, value, .. } => {
                     let change = KeyChange {
                         value_bytes: value.len() as u64,
@@ -61,8 +62,9 @@ impl WriteEffects {
                 }
                 Operation::Delete { key } => _ = named.insert(key.clone(), change_of(&key, lsn, commit_ts_us)),
                 Operation::DeleteRange { start, end } => {
-                    named.retain(|key, _| *key < start || !is_before(key, &end));
-                    ranges.push((start, end));
+                    let range = KeyRange::decode(start, end);
+                    named.retain(|key, _| !range.contains(key));
+                    ranges.push(range);
                 }
             }
         }
@@ -78,7 +80,7 @@ impl WriteEffects {
 
     fn bytes(&self) -> usize {
         let named = self.named.keys().map(|key| 2 * key.len() + HISTORY_VALUE_BYTES);
-        let ranges = self.ranges.iter().map(|(start, end)| start.len() + end.len());
+        let ranges = self.ranges.iter().map(|range| range.start.len() + range.end.key().map_or(0, <[u8]>::len));
         named.chain(ranges).map(|bytes| bytes + OPERATION_BYTES).sum()
     }
 }
@@ -99,7 +101,7 @@ pub(super) async fn list(past: &Past<'_>, query: &Query<'_>) -> anyhow::Result<L
     let mut newest = VecDeque::<SizedWrite>::new();
     let mut lines = 0;
     let mut bytes = 0;
-    let mut writes = PastWrites::new(past, &query.range.0, query.first_lsn, query.last_lsn);
+    let mut writes = PastWrites::new(past, &query.range.start, query.first_lsn, query.last_lsn);
     while let Some(write) = writes.next().await? {
         let effects = WriteEffects::of(write, query.range);
         let write = SizedWrite { lines: effects.lines(query.groups_deletes), bytes: effects.bytes(), effects };
@@ -117,7 +119,7 @@ pub(super) async fn list(past: &Past<'_>, query: &Query<'_>) -> anyhow::Result<L
             listing.more = true;
         }
     }
-    let mut keys = PastKeys::new(past, &query.range.0, query.last_lsn);
+    let mut keys = PastKeys::new(past, &query.range.start, query.last_lsn);
     for write in newest {
         listing.add_write(write.effects, &mut keys, query).await?;
     }

@@ -10,6 +10,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use mainstay_client::{History, KeyChange};
+use mainstay_engine::KeyRange;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::time::{self, Moment};
@@ -17,7 +18,6 @@ use serde::Serialize;
 
 use super::keys::{KeySelection, KeysArgs};
 use super::past::{self, Past, PastArgs, Start};
-use super::ranges::KeyRange;
 use crate::notation::{JsonValue, Notation};
 use crate::output::{self, OutputFormat};
 use crate::{GlobalArgs, connect, terminate};
@@ -79,7 +79,7 @@ struct Line<'a> {
 pub(crate) async fn run(global: &GlobalArgs, args: HistoryArgs) -> anyhow::Result<Exit> {
     let keys = args.keys.keys()?;
     let range = keys.range(args.notation)?;
-    let past = Past::new(global, &args.past, &range.0)?.with_optional_log(args.summary);
+    let past = Past::new(global, &args.past, &range.start)?.with_optional_log(args.summary);
     let groups_deletes = global.output == OutputFormat::Table && matches!(keys, KeySelection::Prefix(_));
     let request = Request { args: &args, format: global.output, past: &past, range: &range, groups_deletes };
     let print = async { if args.summary { request.print_summary().await } else { request.print_changes().await } };
@@ -170,8 +170,7 @@ impl Request<'_> {
     /// Like [`Request::changes_in_log`], up to now. It reads the log only for the time before the cluster's history of keys.
     async fn newest_changes(&self) -> anyhow::Result<(Listing, Option<u64>)> {
         let since_us = self.since_us();
-        let (start, end) = self.range.clone();
-        let mut wanted = History::range(start, end).limit(self.args.limit);
+        let mut wanted = History::range(&self.range.start[..], self.range.end.encoded()).limit(self.args.limit);
         // Any start leaves out the changes that are so old that their time is forgotten.
         if since_us > 0 {
             wanted = wanted.since(UNIX_EPOCH + Duration::from_micros(since_us));

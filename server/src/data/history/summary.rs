@@ -4,11 +4,12 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use mainstay_client::{Change, Operation};
+use mainstay_engine::KeyRange;
 use mainstay_status::format::time;
 use serde::Serialize;
 
 use crate::data::past::{Past, PastKeys, PastWrites};
-use crate::data::ranges::{KeyRange, is_before, within};
+use crate::data::ranges::within;
 use crate::output;
 
 /// The lengths of an interval in seconds. Each one divides the next, so that intervals can be merged.
@@ -84,8 +85,8 @@ impl Default for Summary {
 impl Summary {
     pub(super) async fn of(past: &Past<'_>, range: &KeyRange, first_lsn: u64, last_lsn: u64) -> anyhow::Result<Self> {
         let mut summary = Self::default();
-        let mut keys = PastKeys::new(past, &range.0, last_lsn);
-        let mut writes = PastWrites::new(past, &range.0, first_lsn, last_lsn);
+        let mut keys = PastKeys::new(past, &range.start, last_lsn);
+        let mut writes = PastWrites::new(past, &range.start, first_lsn, last_lsn);
         while let Some(write) = writes.next().await? {
             let Change { lsn, commit_ts_us, .. } = write;
             summary.add(lsn, commit_ts_us, count(write, range, &mut keys).await?);
@@ -159,15 +160,16 @@ async fn count(write: Change, selected: &KeyRange, keys: &mut PastKeys<'_>) -> a
     let mut ranges = Vec::new();
     for operation in write.operations {
         match operation {
-            Operation::Put { key, .. } | Operation::Delete { key } if !is_before(&key, &selected.1) => {}
+            Operation::Put { key, .. } | Operation::Delete { key } if !selected.end.is_after(&key) => {}
             Operation::Put { .. } => counts.puts += 1,
             Operation::Delete { .. } if write.is_expiry => counts.expired += 1,
             Operation::Delete { .. } => counts.deletes += 1,
-            Operation::DeleteRange { start, end } => ranges.push((start, end)),
+            Operation::DeleteRange { start, end } => ranges.push(KeyRange::decode(start, end)),
         }
     }
     for range in within(ranges, selected) {
-        counts.deletes += keys.at(write.lsn - 1, &range).await?.count(u64::MAX).await?;
+        let deleted = keys.at(write.lsn - 1, &range).await?;
+        counts.deletes += deleted.count(u64::MAX).await?;
     }
     Ok(counts)
 }

@@ -150,7 +150,7 @@ impl LostWriteJudge {
 
     async fn read(&self, Operation { key, kind }: &Operation, kept_lsn: u64) -> Result<KeyState, Error> {
         if let OperationKind::DeleteRange(end) = kind {
-            return self.read_range(key, end, kept_lsn).await;
+            return self.read_range(KeyRange { start: key, end: end.borrowed() }, kept_lsn).await;
         }
         let found = self.bulk.client.get(&key[..]).await?;
         let is_done = match kind {
@@ -171,7 +171,9 @@ impl LostWriteJudge {
         })
     }
 
-    async fn read_range(&self, start: &[u8], end: &[u8], kept_lsn: u64) -> Result<KeyState, Error> {
+    async fn read_range(&self, range: KeyRange<&[u8]>, kept_lsn: u64) -> Result<KeyState, Error> {
+        let start = range.start;
+        let end = range.end.encoded();
         let mut entries = self.bulk.client.scan(Scan::range(start, end).keys_only()).await?;
         let mut keys = 0;
         let mut obstacle = None;

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use mainstay_client::{Metadata, Write};
+use mainstay_engine::KeyBound;
 use mainstay_status::format::text::unbase64;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
@@ -46,8 +47,8 @@ pub(super) enum OperationKind {
     Put { value: Vec<u8>, ttl: Option<Duration>, metadata: Metadata },
     /// Deletes the key.
     Delete,
-    /// Deletes all keys up to but not including this one. If it is empty, deletes to the end of the keyspace.
-    DeleteRange(Vec<u8>),
+    /// Deletes all keys from the key up to this end.
+    DeleteRange(KeyBound),
 }
 
 impl Operation {
@@ -55,7 +56,7 @@ impl Operation {
         let more = match &self.kind {
             OperationKind::Put { value, metadata, .. } => value.len() + metadata.fields.len(),
             OperationKind::Delete => 0,
-            OperationKind::DeleteRange(end) => end.len(),
+            OperationKind::DeleteRange(end) => end.encoded().len(),
         };
         (self.key.len() + more) as u64
     }
@@ -64,7 +65,7 @@ impl Operation {
         match self.kind {
             OperationKind::Put { value, ttl, metadata } => write.rewrite(self.key, value, ttl, &metadata),
             OperationKind::Delete => write.delete(self.key),
-            OperationKind::DeleteRange(end) => write.delete_range(self.key, end),
+            OperationKind::DeleteRange(end) => write.delete_range(self.key, end.into_encoded()),
         }
     }
 
@@ -72,7 +73,7 @@ impl Operation {
     pub(super) fn replaces(&self, earlier: &Self) -> bool {
         match &self.kind {
             _ if earlier.is_range() => false,
-            OperationKind::DeleteRange(end) => self.key <= earlier.key && (end.is_empty() || earlier.key < *end),
+            OperationKind::DeleteRange(end) => self.key <= earlier.key && end.is_after(&earlier.key),
             _ => self.key == earlier.key,
         }
     }
@@ -150,8 +151,7 @@ pub(super) fn check(mut record: Record<'_>) -> Result<ParsedLine, String> {
     let lost = record.lost.take();
     let expiry_us = record.expiry_us.filter(|us| *us != 0);
     let operation = operation(record)?;
-    let is_open =
-        |op: &Operation| matches!(&op.kind, OperationKind::DeleteRange(end) if op.key.is_empty() || end.is_empty());
+    let is_open = |op: &Operation| matches!(&op.kind, OperationKind::DeleteRange(end) if op.key.is_empty() || *end == KeyBound::End);
     // A script with unset variables writes such a line. The conditions of a lost write protect the newer keys.
     if lost.is_none() && is_open(&operation) {
         return Err("\"key\" or \"end\" is empty; to delete up to an end of the keyspace, use `mainstay delete --range START END --all`".to_owned());
@@ -172,8 +172,8 @@ fn operation(parsed: Record<'_>) -> Result<Operation, String> {
             check_key(&key)?;
             return Ok(Operation { key, kind: OperationKind::Delete });
         }
-        let end = bytes("end", parsed.end, parsed.end_base64)?;
-        if !end.is_empty() && end <= key {
+        let end = KeyBound::decode(bytes("end", parsed.end, parsed.end_base64)?);
+        if !end.is_after(&key) {
             return Err("\"end\" must be after \"key\"".to_owned());
         }
         return Ok(Operation { key, kind: OperationKind::DeleteRange(end) });

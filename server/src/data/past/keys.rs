@@ -5,14 +5,13 @@ use mainstay_backup::RestoreOptions;
 use mainstay_backup::restore::ArchivedKeys;
 use mainstay_client::{Consistency, Entry, Metadata, ReadOptions};
 use mainstay_engine::value::Value;
-use mainstay_engine::{Lsn, Options};
+use mainstay_engine::{KeyRange, Lsn, Options};
 use mainstay_node::service::metadata::PortableMetadata;
 
 use super::Past;
 use super::archive::{Archive, explain};
 use crate::backup::restore::show_progress;
 use crate::data::long_scan::LongScan;
-use crate::data::ranges::KeyRange;
 use crate::private_directory::PrivateDirectory;
 
 /// The memory limit of the engine that holds the restored keys.
@@ -62,15 +61,14 @@ impl<'a> PastKeys<'a> {
 
     /// Like [`PastKeys::at`], with the options of a read.
     pub(in crate::data) async fn read(&mut self, options: ReadOptions, range: &KeyRange) -> anyhow::Result<Entries> {
-        let (start, end) = range;
-        match LongScan::open(&self.past.client, start, end, options).await {
+        match LongScan::open(&self.past.client, range, options).await {
             Ok(scan) => Ok(Entries::Cluster(Box::new(scan))),
             // The archive cannot answer a read of the newest data.
             Err(refusal) if options.at_lsn == 0 => Err(refusal.into()),
             Err(refusal) => {
                 let archive = self.past.archive_after(refusal).await?;
                 let keys = Box::pin(self.restored_at(archive, Lsn(options.at_lsn))).await?;
-                Ok(Entries::Archive(Box::new(keys.scan(mainstay_engine::KeyRange::decode(start, end)))))
+                Ok(Entries::Archive(Box::new(keys.scan(range.borrowed()))))
             }
         }
     }

@@ -1,6 +1,7 @@
 //! Finds the keys that differ between the moments before and after a mistake, and reads their present values.
 
 use mainstay_client::{Entry, Metadata};
+use mainstay_engine::KeyRange;
 use prost::Message;
 
 use super::decide::{Damage, Difference, StoredValue};
@@ -8,7 +9,6 @@ use super::spill::{Item, Place, SpillQueue};
 use super::spool::{Spool, SpoolWriter};
 use crate::data::clock::ClusterClock;
 use crate::data::past::{Entries, PastKeys};
-use crate::data::ranges::KeyRange;
 
 /// The moments before and after a mistake, or one write of it.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(super) async fn find(keys: &mut PastKeys<'_>, clock: &ClusterClock, pairs: &
             if pairs.len() == 1 {
                 return found.push(difference);
             }
-            // If two writes have changed one key, the value from before the first one is written last.
+            // If two writes have changed one key, the value from before the first one is written last. Inverting the LSN gives that order.
             let place = Place { key: difference.key.to_vec(), rank: (!difference.until_lsn).to_be_bytes().into() };
             unsorted.push(Item { place, payload: difference.encode_to_vec() })
         };
@@ -72,7 +72,11 @@ async fn compare(
         // The conditions of the writes need the versions in the running cluster. The archive does not have them.
         let present_keys = match &mut present_keys {
             Some(open) => open,
-            None => present_keys.insert(KeyCursor::open(keys.now(&(key.clone(), range.1.clone())).await?).await?),
+            None => {
+                let rest = KeyRange { start: key.clone(), end: range.end.clone() };
+                let entries = keys.now(&rest).await?;
+                present_keys.insert(KeyCursor::open(entries).await?)
+            }
         };
         let present = present_keys.take(&key).await?;
         add(Difference {

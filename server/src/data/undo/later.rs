@@ -13,7 +13,7 @@ use super::mistake::Mistake;
 use super::series::deletes;
 use super::written::WrittenRanges;
 use crate::data::past::{Past, PastWrites, is_log_gone};
-use crate::data::ranges::{is_before, range_of};
+use crate::data::ranges::range_of;
 
 /// The most changes that a node returns at once.
 const CHANGES_MAX: u32 = 10_000;
@@ -25,7 +25,8 @@ pub(super) struct LaterWrites<'a> {
     reverted: HashSet<u64>,
     wanted: KeyMap<()>,
     prefix: Vec<u8>,
-    /// The key that the next part repeats ([`Mistake::next_part_key`]). That does not count as a later delete.
+    /// The key with which the next part of the same delete would begin ([`Mistake::next_part_key`]). That part only repeats the
+    /// key, so the undo must not take it for a client that has deleted the key again.
     next_part_key: Option<Vec<u8>>,
     /// The LSN of the last further part of the same delete.
     pub(super) last_part: Option<u64>,
@@ -41,14 +42,13 @@ impl<'a> LaterWrites<'a> {
     /// `selected` is the user's prefix, which may be the only one that the user may read.
     pub(super) fn after(past: &'a Past<'a>, mistake: &Mistake, selected: &[u8]) -> Self {
         let ranges = mistake.pairs.iter().flat_map(|pair| &pair.ranges);
-        // A further part can only be recognized with its keys beyond those.
+        // A further part is recognized by its repeated key and at least one more. Its other keys come after those of the mistake,
+        // so they may lack the prefix of the mistake.
         let prefix = if mistake.next_part_key.is_some() { selected } else { mistake.prefix(selected) };
         Self {
             past,
             reverted: mistake.pairs.iter().map(|pair| pair.new).collect(),
-            wanted: ranges
-                .map(|(start, end)| (to_span(mainstay_engine::KeyRange::decode(start, end).to_vec()), ()))
-                .collect(),
+            wanted: ranges.map(|range| (to_span(range.clone()), ())).collect(),
             prefix: prefix.to_vec(),
             next_part_key: mistake.next_part_key.clone(),
             last_part: None,
@@ -95,17 +95,17 @@ impl<'a> LaterWrites<'a> {
             self.next_part_key = deletes(&change).next_part_key().map(<[u8]>::to_vec);
             self.last_part = Some(change.lsn);
         }
-        for (start, end) in change.operations.into_iter().skip(usize::from(is_part)).map(range_of) {
-            if !is_before(&start, &end)
-                || !self.wanted.overlaps(&to_span(mainstay_engine::KeyRange::decode(&start, &end).to_vec()))
-            {
+        // The first operation of a further part is the repeated key.
+        for range in change.operations.into_iter().skip(usize::from(is_part)).map(range_of) {
+            if range.is_empty() || !self.wanted.overlaps(&to_span(range.clone())) {
                 continue;
             }
-            let first = batch.partition_point(|difference| difference.key < start);
-            for difference in batch.iter_mut().skip(first).take_while(|difference| is_before(&difference.key, &end)) {
+            let first = batch.partition_point(|difference| difference.key < range.start);
+            for difference in batch.iter_mut().skip(first).take_while(|difference| range.end.is_after(&difference.key))
+            {
                 difference.is_written_later = true;
             }
-            self.written.add((start, end), change.lsn)?;
+            self.written.add(range, change.lsn)?;
         }
         Ok(())
     }

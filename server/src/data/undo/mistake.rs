@@ -1,12 +1,13 @@
 //! Finds the writes that the user calls a mistake, and the keys that they may have changed.
 
 use mainstay_client::Change;
+use mainstay_engine::KeyRange;
 use mainstay_node::codes::Exit;
 
 use super::differences::MomentPair;
 use super::series::{EarlierWrites, deletes};
 use crate::data::past::{Past, PastWrites, is_log_gone};
-use crate::data::ranges::{KeyRange, common_prefix, prefix_of, range_of, within};
+use crate::data::ranges::{common_prefix, prefix_of, range_of, within};
 use crate::failure::Hint;
 
 /// One write, or the series of deletes between two LSNs.
@@ -33,7 +34,10 @@ pub(super) struct Mistake {
     pub(super) pairs: Vec<MomentPair>,
     /// The LSN of the first delete of a series that only ends with the write.
     pub(super) series_began: Option<u64>,
-    /// The key that a further part of the same delete would repeat.
+    /// The key with which a further part of the same delete would begin, if the last write is large enough to have one.
+    ///
+    /// `mainstay delete` sends a range that is too large for one write in parts, and begins each part with the last key of the
+    /// one before: `a..m`, then `m..t`, then `t..z`. For the first of these writes, this key is `m`.
     pub(super) next_part_key: Option<Vec<u8>>,
 }
 
@@ -56,7 +60,7 @@ impl Mistake {
     /// Returns the longest prefix of all keys that the mistake may have changed. It begins with the user's prefix.
     pub(super) fn prefix<'a>(&'a self, selected: &'a [u8]) -> &'a [u8] {
         let ranges = self.pairs.iter().flat_map(|pair| &pair.ranges);
-        let common = common_prefix(ranges.map(|(start, end)| prefix_of(start, end)));
+        let common = common_prefix(ranges.map(|range| prefix_of(range.borrowed())));
         if common.starts_with(selected) { common } else { selected }
     }
 }
@@ -133,8 +137,8 @@ fn not_found(what: String) -> anyhow::Error {
 /// Returns the moments before and after a write. The keys of a part of a series are adjacent, so one range has all of them.
 fn around(write: Change, selected: &KeyRange, is_part: bool) -> MomentPair {
     let mut ranges = within(write.operations.into_iter().map(range_of).collect(), selected);
-    if is_part && let Some(((start, _), (_, end))) = ranges.first().zip(ranges.last()) {
-        ranges = vec![(start.clone(), end.clone())];
+    if is_part && let Some((first, last)) = ranges.first().zip(ranges.last()) {
+        ranges = vec![KeyRange { start: first.start.clone(), end: last.end.clone() }];
     }
     MomentPair { ranges, old: write.lsn.saturating_sub(1), new: write.lsn, commit_ts_us: Some(write.commit_ts_us) }
 }

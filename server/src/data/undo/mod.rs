@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
+use mainstay_engine::KeyRange;
 use mainstay_node::codes::Exit;
 use mainstay_status::format::plural::{counted, counted_as};
 use mainstay_status::format::time::{self, Moment};
@@ -35,7 +36,6 @@ use super::clock::ClusterClock;
 use super::keys::{KeySelection, KeysArgs};
 use super::past::{self, Past, PastArgs, PastKeys, PastWrites};
 use super::put::AckLevel;
-use super::ranges::KeyRange;
 use crate::failure::{Hint, usage};
 use crate::notation::Notation;
 use crate::output::{self, OutputFormat};
@@ -131,7 +131,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<E
             "warning: KEY is empty, so this reverts no other key; if KEY comes from a variable, check that it is set",
         );
     }
-    let past = &Past::new(global, &args.past, &range.0)?.with_optional_log(args.write.is_some());
+    let past = &Past::new(global, &args.past, &range.start)?.with_optional_log(args.write.is_some());
     let clock = &ClusterClock::new(past.client.clone());
     let only = if args.only.is_empty() { &Damage::ALL[..] } else { &args.only };
     let rules = Rules { only, is_open_ended: args.write.is_none() && args.until.is_none() };
@@ -141,7 +141,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<E
 
 impl<'a> Undo<'a> {
     fn prefix(&self) -> &[u8] {
-        &self.range.0
+        &self.range.start
     }
 
     async fn run(&self) -> anyhow::Result<Exit> {

@@ -3,11 +3,10 @@
 use anyhow::Result;
 use mainstay_backup::restore::series::{DeleteSeries, DeleteSummary, MANY};
 use mainstay_client::{Change, Operation};
-use mainstay_engine::{CommitTs, Lsn};
-use mainstay_node::service::prefix_end;
+use mainstay_engine::{CommitTs, KeyRange, Lsn};
 
 use crate::data::past::{Past, PastKeys, PastWrites, is_gap, is_log_gone};
-use crate::data::ranges::{KeyRange, common_prefix, prefix_of};
+use crate::data::ranges::{common_prefix, prefix_of};
 
 /// How many records are searched for the previous write of a series, unless the user has said where it begins.
 const RECORDS_MAX: u64 = 100_000;
@@ -93,7 +92,7 @@ impl<'a> EarlierWrites<'a> {
         while let Some(change) = changes.next().await? {
             let deletes = deletes(&change);
             let ranges = change.operations.into_iter().filter_map(|operation| match operation {
-                Operation::DeleteRange { start, end } => Some((start, end)),
+                Operation::DeleteRange { start, end } => Some(KeyRange::decode(start, end)),
                 Operation::Put { .. } | Operation::Delete { .. } => None,
             });
             writes.push((deletes, ranges.take(MANY as usize).collect()));
@@ -127,18 +126,14 @@ pub(super) fn deletes(write: &Change) -> DeleteSummary {
 fn scope(write: &Change, selected: &[u8]) -> Vec<u8> {
     if let [Operation::DeleteRange { start, end }] = &write.operations[..]
         && selected.is_empty()
-        && prefix_end(start) == *end
+        && KeyRange::prefix(start).borrowed() == KeyRange::decode(&start[..], end)
     {
         return start.clone();
     }
-    let common = common_prefix(write.operations.iter().flat_map(|operation| {
-        match operation {
-            Operation::Put { .. } => [None, None],
-            Operation::Delete { key } => [Some(&key[..]), None],
-            Operation::DeleteRange { start, end } => [Some(prefix_of(start, end)), None],
-        }
-        .into_iter()
-        .flatten()
+    let common = common_prefix(write.operations.iter().filter_map(|operation| match operation {
+        Operation::Put { .. } => None,
+        Operation::Delete { key } => Some(&key[..]),
+        Operation::DeleteRange { start, end } => Some(prefix_of(KeyRange::decode(&start[..], end))),
     }));
     let directory = common.iter().rposition(u8::is_ascii_punctuation).and_then(|last| common.get(..=last));
     directory.filter(|_| selected.is_empty()).unwrap_or(selected).to_vec()

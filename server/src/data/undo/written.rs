@@ -1,16 +1,17 @@
 //! Finds the last write of each key among many writes, with bounded memory. Keys are looked up in ascending order.
 
 use mainstay_client::Operation;
+use mainstay_engine::{KeyBound, KeyRange};
 
 use super::decide::{Damage, Difference};
 use super::spill::{Item, Place, SpillQueue};
 use crate::data::past::PastWrites;
-use crate::data::ranges::{KeyRange, is_before, range_of};
+use crate::data::ranges::range_of;
 
 /// The ranges of keys that writes have covered. Each write has a number, which is higher for a later one.
 #[derive(Debug, Default)]
 pub(super) struct WrittenRanges {
-    /// The ranges that no lookup has reached. The rank of each is its end, and the payload its number.
+    /// The ranges that no lookup has reached. The rank of each is its encoded end, and the payload its number.
     ahead: SpillQueue,
     /// The ranges that contain the key of the last lookup.
     reached: Vec<ReachedRange>,
@@ -18,30 +19,32 @@ pub(super) struct WrittenRanges {
 
 #[derive(Debug)]
 struct ReachedRange {
-    end: Vec<u8>,
+    end: KeyBound,
     number: u64,
 }
 
 impl ReachedRange {
     /// Whether this range is at least as new and as long as another one.
     fn replaces(&self, other: &Self) -> bool {
-        self.number >= other.number && (self.end.is_empty() || !other.end.is_empty() && self.end >= other.end)
+        self.number >= other.number && self.end >= other.end
     }
 }
 
 impl WrittenRanges {
-    pub(super) fn add(&mut self, (start, end): KeyRange, number: u64) -> anyhow::Result<()> {
-        self.ahead.push(Item { place: Place { key: start, rank: end }, payload: number.to_le_bytes().into() })
+    pub(super) fn add(&mut self, range: KeyRange, number: u64) -> anyhow::Result<()> {
+        let place = Place { key: range.start, rank: range.end.into_encoded() };
+        self.ahead.push(Item { place, payload: number.to_le_bytes().into() })
     }
 
     /// Returns the number of the last write that has covered a key, or 0.
     pub(super) fn last_write_of(&mut self, key: &[u8]) -> anyhow::Result<u64> {
-        self.reached.retain(|range| is_before(key, &range.end));
+        self.reached.retain(|range| range.end.is_after(key));
         while self.ahead.first_key().is_some_and(|start| start <= key)
             && let Some(Item { place, payload }) = self.ahead.pop()?
         {
-            let range = ReachedRange { end: place.rank, number: u64::from_le_bytes(payload[..].try_into()?) };
-            if is_before(key, &range.end) && !self.reached.iter().any(|other| other.replaces(&range)) {
+            let range =
+                ReachedRange { end: KeyBound::decode(place.rank), number: u64::from_le_bytes(payload[..].try_into()?) };
+            if range.end.is_after(key) && !self.reached.iter().any(|other| other.replaces(&range)) {
                 self.reached.retain(|other| !range.replaces(other));
                 self.reached.push(range);
             }

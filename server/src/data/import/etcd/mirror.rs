@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use futures::StreamExt;
 use mainstay_client::{ErrorClass, ReadOptions};
+use mainstay_engine::KeyRange;
 use mainstay_node::codes::Exit;
 use mainstay_proto::etcd::event::EventType;
 use mainstay_proto::etcd::{KeyValue, WatchResponse};
@@ -92,7 +93,7 @@ impl<'a> Mirror<'a> {
     /// Writes the differences between all keys of both sides. Returns the revision of etcd that it has read.
     async fn compare(&mut self) -> anyhow::Result<i64> {
         let revision = self.source.revision().await?;
-        let mut ours = LongScan::open(&self.target.client, b"", b"", ReadOptions::default()).await?;
+        let mut ours = LongScan::open(&self.target.client, &KeyRange::all(), ReadOptions::default()).await?;
         let mut next = ours.next().await?;
         let mut progress = Progress::records("copy", 0);
         let mut keys = 0;

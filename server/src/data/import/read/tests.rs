@@ -3,6 +3,8 @@
 use std::io::{Cursor, Read};
 use std::time::Duration;
 
+use mainstay_engine::KeyBound;
+
 use super::super::lines::LINE_BYTES_MAX;
 use super::record::{Operation, OperationKind};
 use super::*;
@@ -78,7 +80,7 @@ fn deletes_stay_in_order_and_a_range_gets_its_own_batch() {
     let all = batches(lines.join("\n").into(), false, 100);
     let operations: Vec<_> = all.into_iter().map(|b| b.unwrap().operations).collect();
     let of = |key: &str, kind| vec![Operation { key: key.into(), kind }];
-    let range = |key, end: &str| of(key, OperationKind::DeleteRange(end.into()));
+    let range = |key, end: &str| of(key, OperationKind::DeleteRange(KeyBound::Key(end.into())));
     assert_eq!(operations, [of("a", OperationKind::Delete), range("b", "c"), range("a", "z"), vec![put("", "2")]]);
 }
 
