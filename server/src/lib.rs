@@ -9,7 +9,6 @@ mod connect;
 mod data;
 mod drill;
 mod failure;
-mod guess;
 mod help;
 mod incomplete;
 mod init;
@@ -28,6 +27,7 @@ mod server;
 mod system;
 mod terminal;
 mod terminate;
+mod usage_advice;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -258,7 +258,7 @@ fn explain(e: &clap::Error) -> ExitCode {
     if e.use_stderr() && incomplete::prints_keys(&args) {
         incomplete::mark_output();
     }
-    if let Some(hint) = guess::hint(e, &args) {
+    if let Some(hint) = usage_advice::hint(e, &args) {
         return failure::report(&hint.into(), format);
     }
     if e.use_stderr() && format == OutputFormat::Json {
