@@ -190,6 +190,7 @@ impl Stream for RequestStream {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Requests>> {
         let mut state = self.shared.state();
+        // This sender is outdated if its stream has ended, or has moved to frames. Another sender then takes the waiting requests.
         if (state.stream, state.has_frames) != (self.stream, self.is_frames) {
             return Poll::Ready(None);
         }

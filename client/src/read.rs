@@ -54,15 +54,19 @@ impl ReadOptions {
 }
 
 impl Consistency {
-    /// Returns the consistency and the maximum lag in milliseconds.
-    fn wire(self) -> (i32, u64) {
+    const fn wire(self) -> v1::Consistency {
         match self {
-            Consistency::Primary => (v1::Consistency::Primary.into(), 0),
-            Consistency::Stale => (v1::Consistency::Stale.into(), 0),
-            Consistency::MaxLag(lag) => {
-                // At least 1, because 0 means any lag.
-                (v1::Consistency::Stale.into(), u64::try_from(lag.as_millis()).unwrap_or(u64::MAX).max(1))
-            }
+            Self::Primary => v1::Consistency::Primary,
+            Self::Stale | Self::MaxLag(_) => v1::Consistency::Stale,
+        }
+    }
+
+    /// Returns the maximum lag as a request has it.
+    fn max_lag_ms(self) -> u64 {
+        match self {
+            Self::Primary | Self::Stale => 0,
+            // At least 1, because 0 means any lag.
+            Self::MaxLag(lag) => u64::try_from(lag.as_millis()).unwrap_or(u64::MAX).max(1),
         }
     }
 }
@@ -352,7 +356,8 @@ impl Client {
         consistency: Consistency,
         end: Instant,
     ) -> Result<v1::GetResponse> {
-        (request.consistency, request.max_lag_ms) = consistency.wire();
+        request.consistency = consistency.wire().into();
+        request.max_lag_ms = consistency.max_lag_ms();
         let unsettled = self.unsettled(consistency, request.at_lsn);
         request.settled |= unsettled.is_some();
         let request = &*request;
@@ -400,7 +405,8 @@ impl Client {
 
     async fn scan_here(&self, scan: Scan, end: Instant) -> Result<Entries> {
         let mut request = scan.request;
-        (request.consistency, request.max_lag_ms) = scan.options.consistency.wire();
+        request.consistency = scan.options.consistency.wire().into();
+        request.max_lag_ms = scan.options.consistency.max_lag_ms();
         request.at_lsn = scan.options.at_lsn;
         let unsettled = self.unsettled(scan.options.consistency, request.at_lsn);
         request.settled = unsettled.is_some();
