@@ -3,6 +3,7 @@
 //! The protocol has strings for roles and modes, and zeros and empty strings for what is absent. Only this file knows that.
 //! Messages that need no such knowledge are facts as they are.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use mainstay_engine::limits::records_between;
@@ -54,16 +55,16 @@ pub struct NodeFacts {
     /// `None` on a node without data.
     pub(crate) identity: Option<DataIdentity>,
     pub(crate) watermarks: Watermarks,
-    /// The ID and the address of the primary, if it is alive as far as this node can tell.
-    pub(crate) live_primary: Option<(u64, String)>,
+    /// The primary, if it is alive as far as this node can tell.
+    pub(crate) live_primary: Option<LivePrimary>,
     pub(crate) problems: Problems,
     pub(crate) damaged_files: u64,
     /// Whether the node is one of several voters.
     pub(crate) votes_with_others: bool,
     /// How long a disk sync has taken lately.
     pub(crate) sync_time: Option<Duration>,
-    /// While the node fetches all data: the bytes that have arrived, and those of the whole transfer.
-    pub(crate) transfer: Option<(u64, u64)>,
+    /// Set while the node fetches all data.
+    pub(crate) transfer: Option<v1::TransferProgress>,
     /// The memory limit that the indexes need in bytes, if the node knows that its own is too low.
     pub(crate) needed_memory_limit: Option<u64>,
     /// Describes another cluster that continues the same data.
@@ -149,6 +150,20 @@ pub struct StandbyFacts {
     pub(crate) silent_max_ms: Option<u64>,
 }
 
+/// The primary that a node follows.
+#[derive(Clone, Debug)]
+pub(crate) struct LivePrimary {
+    pub(crate) id: u64,
+    pub(crate) addr: String,
+}
+
+/// What the loss of a node or a zone would cost.
+#[derive(Clone, Debug)]
+pub struct LossCost {
+    pub(crate) lost: FailureDomain,
+    pub(crate) impact: FailureImpact,
+}
+
 /// What only a primary knows.
 #[derive(Clone, Debug)]
 pub struct PrimaryFacts {
@@ -174,7 +189,7 @@ pub struct PrimaryFacts {
     pub(crate) spare_after_ms: u64,
     pub(crate) zones: Vec<v1::Zone>,
     /// What the loss of each node or zone would cost. Empty if the primary has just lost its role.
-    pub if_lost: Vec<(FailureDomain, FailureImpact)>,
+    pub if_lost: Vec<LossCost>,
     /// The setting `node.degrade_after`. `None` if the primary has just lost its role.
     pub(crate) degrade_after_ms: Option<u64>,
     /// Pairs of voters that follow the primary, but do not reach each other.
@@ -297,6 +312,13 @@ pub(crate) enum NewestBaseBackup {
     At(u64),
 }
 
+/// Something that a repository has lost.
+#[derive(Clone, Debug)]
+pub(crate) struct FoundLoss {
+    pub(crate) found_us: u64,
+    pub(crate) what: String,
+}
+
 /// What the primary knows about one repository: the first one or the copy.
 #[derive(Clone, Debug)]
 pub struct RepositoryFacts {
@@ -313,12 +335,12 @@ pub struct RepositoryFacts {
     /// Why the last write to the repository failed.
     pub error: Option<String>,
     /// The last range of records that the repository has missed.
-    pub(crate) gap: Option<(u64, u64)>,
+    pub(crate) gap: Option<RangeInclusive<u64>>,
     /// Why the last audit was not completed.
     pub(crate) audit_error: Option<String>,
     pub(crate) damage: Option<RepositoryDamage>,
-    /// When the primary last found that the repository had lost something, and what. The loss may be repaired by now.
-    pub(crate) last_loss: Option<(u64, String)>,
+    /// The last loss that the primary has found in the repository. It may be repaired by now.
+    pub(crate) last_loss: Option<FoundLoss>,
     /// The last test restore. `None` if the repository was never tested.
     pub test: Option<TestRestore>,
 }
@@ -365,7 +387,7 @@ fn number(n: u64) -> Option<u64> {
 }
 
 /// Converts the reported cost of a failure. An impact that only a newer release knows counts as the worst one.
-fn loss_cost(c: &v1::LossCost) -> (FailureDomain, FailureImpact) {
+fn loss_cost(c: &v1::LossCost) -> LossCost {
     let data = [DurabilityImpact::Safe, DurabilityImpact::Bounded].into_iter().find(|data| data.as_str() == c.data);
     let writes = [AvailabilityImpact::Continue, AvailabilityImpact::Resume]
         .into_iter()
@@ -376,7 +398,7 @@ fn loss_cost(c: &v1::LossCost) -> (FailureDomain, FailureImpact) {
         availability: writes.unwrap_or(AvailabilityImpact::Stop),
         wait: Duration::from_millis(c.wait_ms),
     };
-    (text(&c.zone).map_or(FailureDomain::Node(c.node_id), FailureDomain::Zone), impact)
+    LossCost { lost: text(&c.zone).map_or(FailureDomain::Node(c.node_id), FailureDomain::Zone), impact }
 }
 
 impl ClusterFacts {
@@ -419,7 +441,8 @@ impl ClusterFacts {
 
     /// Returns the facts of the primary with the highest epoch.
     pub fn primary(&self) -> Option<&PrimaryFacts> {
-        self.primary_node()?.1.primary()
+        let (_, node) = self.primary_node()?;
+        node.primary()
     }
 
     /// The first standby, if the endpoints name only standbys.
@@ -470,11 +493,11 @@ impl NodeFacts {
                 applied: s.applied_lsn,
                 archived: s.archived_lsn,
             },
-            live_primary: s.has_live_primary.then(|| (s.primary_id, s.primary_addr.clone())),
+            live_primary: s.has_live_primary.then(|| LivePrimary { id: s.primary_id, addr: s.primary_addr.clone() }),
             problems: Problems::of(s),
             damaged_files: s.damaged_files,
             votes_with_others: voters.len() > 1 && voters.contains(&s.node_id),
-            transfer: s.transfer.map(|t| (t.done_bytes, t.total_bytes)),
+            transfer: s.transfer,
             needed_memory_limit: s.storage.map(|storage| storage.needed_memory_limit).filter(|bytes| *bytes > 0),
             sync_time: s.sync_time_us.map(Duration::from_micros),
             other_cluster: text(&s.other_cluster),
@@ -672,6 +695,9 @@ impl ReplicaFacts {
     }
 }
 
+/// The value of `needed_log_bytes_max` in a status if nothing limits the log that waits for the archive.
+const UNLIMITED_LOG_BYTES: u64 = u64::MAX;
+
 impl ArchiveFacts {
     fn new(a: &v1::ArchiveStatus, archived_lsn: u64) -> Self {
         let repository = RepositoryFacts {
@@ -688,7 +714,7 @@ impl ArchiveFacts {
             end_lsn: number(c.copied_lsn),
             lag_ms: number(c.copied_lsn).map(|_| c.lag_ms),
             error: text(&c.last_error),
-            gap: number(c.gap_last).map(|last| (c.gap_first, last)),
+            gap: number(c.gap_last).map(|last| c.gap_first..=last),
             ..RepositoryFacts::audited(&c.repository, c.check.as_ref(), c.test_restore.as_ref())
         };
         Self {
@@ -706,7 +732,7 @@ impl ArchiveFacts {
             oldest_us: number(a.oldest_restorable_us),
             archived_us: number(a.archived_ts_us),
             needed_log_bytes: a.needed_log_bytes,
-            needed_log_bytes_max: Some(a.needed_log_bytes_max).filter(|bytes| *bytes < u64::MAX),
+            needed_log_bytes_max: Some(a.needed_log_bytes_max).filter(|bytes| *bytes != UNLIMITED_LOG_BYTES),
             log_bound: a.log_bound(),
             rpo_ms: number(a.rpo_ms),
             rto_ms: number(a.rto_ms),
@@ -757,6 +783,9 @@ impl RepositoryFacts {
             let record = |lsn| RestorableRecord { lsn, ts_us: c.restorable_ts_us, age_ms: c.lost_ms };
             Some(RepositoryDamage { what: text(&c.damage)?, restorable: number(c.restorable_lsn).map(record) })
         };
+        let last_loss = |c: &v1::RepositoryCheck| {
+            number(c.last_loss_us).map(|found_us| FoundLoss { found_us, what: c.last_loss.clone() })
+        };
         let tested = |t: &v1::TestRestore| TestRestore {
             ended_us: t.ended_us,
             took_ms: t.took_ms,
@@ -773,7 +802,7 @@ impl RepositoryFacts {
             gap: None,
             audit_error: check.and_then(|c| text(&c.error)),
             damage: check.and_then(damage),
-            last_loss: check.and_then(|c| Some((number(c.last_loss_us)?, c.last_loss.clone()))),
+            last_loss: check.and_then(last_loss),
             test: test.map(tested),
         }
     }

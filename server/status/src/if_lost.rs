@@ -5,7 +5,7 @@ use std::fmt;
 use mainstay_replication::survival::{AvailabilityImpact, DurabilityImpact, FailureImpact};
 use serde::Serialize;
 
-use super::facts::{FailureDomain, PrimaryFacts};
+use super::facts::{FailureDomain, LossCost, PrimaryFacts};
 use super::failovers::amount;
 use super::{PotentialLoss, objectives};
 use crate::format::plural::counted;
@@ -32,7 +32,7 @@ impl fmt::Display for FailureDomain {
 }
 
 pub(super) fn entries(p: &PrimaryFacts) -> Vec<ImpactEntry> {
-    let entry = |(lost, impact): &(FailureDomain, FailureImpact)| ImpactEntry {
+    let entry = |LossCost { lost, impact }: &LossCost| ImpactEntry {
         lost: lost.clone(),
         data: impact.durability.as_str(),
         writes: impact.availability.as_str(),
@@ -44,8 +44,9 @@ pub(super) fn entries(p: &PrimaryFacts) -> Vec<ImpactEntry> {
 
 /// Returns the cells for each zone and for all nodes, or nothing for a cluster without zones.
 pub(super) fn table(p: &PrimaryFacts) -> Vec<[String; 3]> {
-    let zones = p.if_lost.iter().filter(|(lost, _)| matches!(lost, FailureDomain::Zone(_)));
-    let mut rows: Vec<_> = zones.map(|(lost, impact)| [lost.to_string(), data(p, *impact), writes(*impact)]).collect();
+    let zones = p.if_lost.iter().filter(|cost| matches!(cost.lost, FailureDomain::Zone(_)));
+    let mut rows: Vec<_> =
+        zones.map(|LossCost { lost, impact }| [lost.to_string(), data(p, *impact), writes(*impact)]).collect();
     rows.extend((!rows.is_empty()).then(|| all_nodes(p)));
     rows
 }
@@ -84,7 +85,7 @@ fn all_nodes(p: &PrimaryFacts) -> [String; 3] {
         PotentialLoss::Everything(_) => "all at risk".to_owned(),
         PotentialLoss::Unknown(_) => "unknown".to_owned(),
     };
-    let writes = match (loss, p.archive.as_ref().and_then(|archive| objectives::rto(loss, archive).1)) {
+    let writes = match (loss, p.archive.as_ref().and_then(|archive| objectives::rto(loss, archive).ms)) {
         (PotentialLoss::Everything(why), _) => format!("stop: {why}"),
         (_, Some(ms)) => format!("after a restore (about {})", size::millis(ms.max(1000))),
         (_, None) => "after a restore of unknown duration".to_owned(),
@@ -96,8 +97,10 @@ fn all_nodes(p: &PrimaryFacts) -> [String; 3] {
 #[must_use]
 pub fn worse(before: &PrimaryFacts, now: &PrimaryFacts) -> Vec<String> {
     let mut changes: Vec<(String, Vec<String>)> = Vec::new();
-    for (lost, new) in &now.if_lost {
-        let Some((_, old)) = before.if_lost.iter().find(|(other, _)| other == lost) else { continue };
+    for LossCost { lost, impact: new } in &now.if_lost {
+        let Some(LossCost { impact: old, .. }) = before.if_lost.iter().find(|cost| cost.lost == *lost) else {
+            continue;
+        };
         let of_data = (new.durability > old.durability)
             .then(|| format!("data: {} (before: {})", data(now, *new), data(before, *old)));
         // Only zones have a row in the table, and the short pause for a single node is what mode `sync` is chosen for.
@@ -133,7 +136,7 @@ mod tests {
     fn the_table_has_a_row_for_each_zone_and_one_for_all_nodes() {
         let mut p = sites(Mode::Sync, 2);
         p.archive.as_mut().unwrap().predicted_restore_ms = Some(12_000);
-        p.if_lost[1].1.wait = std::time::Duration::from_secs(30);
+        p.if_lost[1].impact.wait = std::time::Duration::from_secs(30);
         assert_eq!(
             table(&p),
             [

@@ -51,8 +51,8 @@ impl PrimaryFacts {
     pub fn primary_loss(&self) -> PotentialLoss {
         let by_progress = self.replicas.iter().max_by_key(|r| (r.durable_lsn, std::cmp::Reverse(r.lag_ms)));
         let Some(newest) = by_progress else { return self.site_loss() };
-        let own_cost = self.if_lost.iter().find(|(lost, _)| *lost == FailureDomain::Node(self.id));
-        if own_cost.is_some_and(|(_, cost)| cost.durability == DurabilityImpact::Safe) {
+        let own_cost = self.if_lost.iter().find(|cost| cost.lost == FailureDomain::Node(self.id));
+        if own_cost.is_some_and(|cost| cost.impact.durability == DurabilityImpact::Safe) {
             return PotentialLoss::Nothing;
         }
         let is_down = self.archive.as_ref().is_some_and(|archive| archive.repository.error.is_some());

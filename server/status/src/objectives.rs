@@ -26,50 +26,73 @@ impl ObjectivesOverview {
     pub(super) fn new(primary: &PrimaryFacts) -> Self {
         let Some(archive) = &primary.archive else { return Self::default() };
         let loss = primary.site_loss();
-        let (rpo_met, rpo) = compare("RPO", rpo(loss), archive.rpo_ms);
-        let (rto_met, mut rto) = compare("RTO", rto(loss, archive), archive.rto_ms);
+        let Comparison { is_met: rpo_met, sentence: rpo } = compare("RPO", rpo(loss), archive.rpo_ms);
+        let Comparison { is_met: rto_met, sentence: mut rto } = compare("RTO", rto(loss, archive), archive.rto_ms);
         let is_too_slow = rto_met == Some(false) && !matches!(loss, PotentialLoss::Everything(_));
         if let Some(ms) = archive.rto_ms.and_then(|ms| archive.assumptions.instant_within(ms)).filter(|_| is_too_slow) {
             rto += &format!(" Only a restore with --instant meets it, in {}.", about(ms));
         }
-        let rpo_objective_ms = archive.rpo_ms;
-        let rto_objective_ms = archive.rto_ms;
-        Self { rpo_objective_ms, rto_objective_ms, rpo_met, rto_met, sentences: vec![rpo, rto] }
+        Self {
+            rpo_objective_ms: archive.rpo_ms,
+            rto_objective_ms: archive.rto_ms,
+            rpo_met,
+            rto_met,
+            sentences: vec![rpo, rto],
+        }
     }
 }
 
-/// A figure in words, and in milliseconds if it is known.
-type Figure = (String, Option<u64>);
+/// What a restore would lose, or how long it would take.
+pub(super) struct Figure {
+    text: String,
+    /// `None` if it is unknown. If nothing can be restored, it is `u64::MAX`, which no objective allows.
+    pub(super) ms: Option<u64>,
+}
+
+impl Figure {
+    fn known(text: impl Into<String>, ms: u64) -> Self {
+        Self { text: text.into(), ms: Some(ms) }
+    }
+
+    fn unknown(text: &str) -> Self {
+        Self { text: text.to_owned(), ms: None }
+    }
+}
 
 fn rpo(loss: PotentialLoss) -> Figure {
     match loss {
-        PotentialLoss::Nothing => ("a restore would lose nothing now".to_owned(), Some(0)),
+        PotentialLoss::Nothing => Figure::known("a restore would lose nothing now", 0),
         PotentialLoss::Last { ms: Some(ms), .. } => {
-            (format!("a restore would lose {} now", size::millis(ms)), Some(ms))
+            Figure::known(format!("a restore would lose {} now", size::millis(ms)), ms)
         }
-        PotentialLoss::Everything(_) => ("nothing can be restored".to_owned(), Some(u64::MAX)),
-        PotentialLoss::Last { ms: None, .. } | PotentialLoss::Unknown(_) => ("the loss is unknown".to_owned(), None),
+        PotentialLoss::Everything(_) => Figure::known("nothing can be restored", u64::MAX),
+        PotentialLoss::Last { ms: None, .. } | PotentialLoss::Unknown(_) => Figure::unknown("the loss is unknown"),
     }
 }
 
 pub(super) fn rto(loss: PotentialLoss, archive: &ArchiveFacts) -> Figure {
-    let unknown = |text: &str| (text.to_owned(), None);
     let repository = &archive.repository;
     match (loss, archive.predicted_restore_ms) {
         (PotentialLoss::Everything(_), _) => rpo(loss),
-        (PotentialLoss::Unknown(_), _) => unknown("the time of a restore is unknown"),
-        _ if repository.test_error().is_some() => unknown("the last test restore failed"),
-        _ if repository.damage.is_some() => unknown("the repository is damaged"),
-        _ if repository.error.is_some() => unknown("the repository is failing"),
-        (_, None) => unknown("the time of a restore is not measured"),
-        (_, Some(ms)) => (archive.assumptions.describe(ms), Some(ms)),
+        (PotentialLoss::Unknown(_), _) => Figure::unknown("the time of a restore is unknown"),
+        _ if repository.test_error().is_some() => Figure::unknown("the last test restore failed"),
+        _ if repository.damage.is_some() => Figure::unknown("the repository is damaged"),
+        _ if repository.error.is_some() => Figure::unknown("the repository is failing"),
+        (_, None) => Figure::unknown("the time of a restore is not measured"),
+        (_, Some(ms)) => Figure::known(archive.assumptions.describe(ms), ms),
     }
 }
 
-/// Returns whether an objective is met, and a sentence that says so.
-fn compare(name: &str, (figure, ms): Figure, objective_ms: Option<u64>) -> (Option<bool>, String) {
+/// A figure compared with its objective.
+struct Comparison {
+    is_met: Option<bool>,
+    sentence: String,
+}
+
+fn compare(name: &str, Figure { text: figure, ms }: Figure, objective_ms: Option<u64>) -> Comparison {
     let Some(objective_ms) = objective_ms else {
-        return (None, format!("{name}: {figure}; no objective is set (recovery.{}).", name.to_lowercase()));
+        let sentence = format!("{name}: {figure}; no objective is set (recovery.{}).", name.to_lowercase());
+        return Comparison { is_met: None, sentence };
     };
     let is_met = ms.map(|ms| ms <= objective_ms);
     let outcome = match is_met {
@@ -77,7 +100,8 @@ fn compare(name: &str, (figure, ms): Figure, objective_ms: Option<u64>) -> (Opti
         Some(false) => "is NOT met",
         None => "cannot be checked",
     };
-    (is_met, format!("{name}: {figure}; the objective of {} {outcome}.", size::millis(objective_ms)))
+    let sentence = format!("{name}: {figure}; the objective of {} {outcome}.", size::millis(objective_ms));
+    Comparison { is_met, sentence }
 }
 
 #[cfg(test)]

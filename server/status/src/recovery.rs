@@ -157,6 +157,7 @@ impl RecoverySummary {
     /// The earliest time at which the outage can have begun.
     #[must_use]
     pub fn start_us(&self) -> u64 {
-        self.record.outage_from_us().unwrap_or(u64::MAX).min(self.record.began_us)
+        let began_us = self.record.began_us;
+        self.record.outage_from_us().map_or(began_us, |us| us.min(began_us))
     }
 }

@@ -1,7 +1,7 @@
 //! The sentences that say which failures a cluster survives, and what they would lose.
 
 use super::PotentialLoss;
-use super::facts::{ClusterFacts, PrimaryFacts, RepositoryFacts, StandbyFacts, TestRestore};
+use super::facts::{ClusterFacts, FoundLoss, LivePrimary, PrimaryFacts, RepositoryFacts, StandbyFacts, TestRestore};
 use super::failovers::amount;
 use crate::format::plural::{counted, counted_as};
 use crate::format::size;
@@ -29,7 +29,7 @@ fn of_standby(s: &StandbyFacts) -> [String; 2] {
 /// Says whether there may be a primary although it has not answered, so that nobody promotes another node.
 fn without_primary(facts: &ClusterFacts) -> String {
     match facts.nodes().find_map(|node| Some((node.id, node.live_primary.as_ref()?))) {
-        Some((id, (primary, addr))) => {
+        Some((id, LivePrimary { id: primary, addr })) => {
             format!("Node {id} still follows node {primary} as the primary, but that does not answer here at {addr}.")
         }
         None => "There is no primary now: writes wait until enough nodes have returned to elect one.".to_owned(),
@@ -124,12 +124,18 @@ pub(super) fn repositories(facts: &ClusterFacts, p: &PrimaryFacts) -> Vec<String
     if let Some((copy, loss)) = archive.copy.as_ref().zip(p.copy_loss()) {
         let failure = all_lost(copy.is_on_own_disk, " and the first repository");
         out.push(format!("If {failure} now, {}.", loss_text(loss, "copy", Some(copy))));
-        out.extend(copy.gap.map(|(first, last)| format!("The copy cannot restore a moment in LSN {first}-{last}.")));
+        out.extend(
+            copy.gap
+                .iter()
+                .map(|gap| format!("The copy cannot restore a moment in LSN {}-{}.", gap.start(), gap.end())),
+        );
         out.extend(copy.test.as_ref().map(|test| test_restore(facts, test, " (copy)")));
     }
     for (name, repository) in archive.repositories().filter(|(_, r)| r.damage.is_none()) {
-        if let Some((us, what)) = repository.last_loss.as_ref().filter(|(us, _)| facts.age_ms(*us) < LOSS_SHOWN_MS) {
-            let age = size::millis(facts.age_ms(*us));
+        if let Some(FoundLoss { found_us, what }) = &repository.last_loss
+            && facts.age_ms(*found_us) < LOSS_SHOWN_MS
+        {
+            let age = size::millis(facts.age_ms(*found_us));
             out.push(format!("The {name} is protected again after a loss that was found {age} ago: {what}."));
         }
     }
@@ -142,7 +148,8 @@ pub(super) fn upgrade(facts: &ClusterFacts) -> Option<String> {
     versions.sort_unstable();
     versions.dedup();
     let newest = facts.nodes().map(|node| node.newest_format).max()?;
-    let until = if facts.primary_node()?.1.format < newest { "until all nodes run the new one" } else { "at any time" };
+    let (_, primary) = facts.primary_node()?;
+    let until = if primary.format < newest { "until all nodes run the new one" } else { "at any time" };
     // A node that is too old has a finding, and must not return.
     (versions.len() > 1 && !facts.nodes().any(crate::judge::is_too_old)).then(|| {
         format!("The nodes run different versions: {}. The older one can return {until}.", versions.join(" and "))
@@ -155,7 +162,7 @@ mod tests {
     use mainstay_replication::survival::SurvivalFacts;
 
     use super::*;
-    use crate::facts::{FailureDomain, NewestBaseBackup, ReportedValue};
+    use crate::facts::{FailureDomain, LossCost, NewestBaseBackup, ReportedValue};
     use crate::judge::tests::{Change, archive, cluster, node, primary};
 
     /// Lets the primary report what its own loss would cost in a mode.
@@ -163,7 +170,8 @@ mod tests {
         let p = primary(facts);
         p.mode = Some(mode);
         let survival = SurvivalFacts::healthy(p.rule().unwrap());
-        p.if_lost = survival.nodes().map(|(node, cost)| (FailureDomain::Node(node.0), cost)).collect();
+        p.if_lost =
+            survival.nodes().map(|(node, impact)| LossCost { lost: FailureDomain::Node(node.0), impact }).collect();
     }
 
     /// Returns the second line for a cluster with this many nodes.
@@ -184,7 +192,7 @@ mod tests {
         let mut facts = cluster(3);
         _ = facts.endpoints.remove(0);
         assert!(headline(&facts)[0].contains("writes wait until"));
-        node(&mut facts, 2).live_primary = Some((1, "n1".into()));
+        node(&mut facts, 2).live_primary = Some(LivePrimary { id: 1, addr: "n1".into() });
         assert!(headline(&facts)[0].contains("still follows node 1"));
     }
 

@@ -145,7 +145,7 @@ fn recovery(primary: &PrimaryFacts, is_met: Option<bool>) -> Tile {
     const IMPOSSIBLE: &str = "impossible";
     let Some(archive) = &primary.archive else { return Tile::plain(IMPOSSIBLE, "no repository") };
     let loss = primary.site_loss();
-    let figure = match (loss, objectives::rto(loss, archive).1) {
+    let figure = match (loss, objectives::rto(loss, archive).ms) {
         (PotentialLoss::Everything(_), _) => IMPOSSIBLE.to_owned(),
         (_, None) => UNKNOWN.to_owned(),
         (_, Some(ms)) => crate::prediction::about(ms),

@@ -102,8 +102,15 @@ pub fn failovers(events: &[MergedEvent]) -> Vec<Failover> {
     terms.iter().zip(terms.iter().skip(1)).map(|(old, new)| failover(events, *old, *new)).collect()
 }
 
-/// Returns the first event with which the old primary explains the end of its tenure, and the cause that it shows.
-fn own_account(events: &[MergedEvent], old: PrimaryTenure) -> Option<(Cause, &MergedEvent)> {
+/// An event with which the old primary explains the end of its tenure, and the cause that it shows.
+#[derive(Clone, Copy)]
+struct OwnAccount<'a> {
+    cause: Cause,
+    event: &'a MergedEvent,
+}
+
+/// Returns the first such event.
+fn own_account(events: &[MergedEvent], old: PrimaryTenure) -> Option<OwnAccount<'_>> {
     // Other nodes may have reported the same change earlier.
     let time = |e: &MergedEvent| e.times_us.get(&old.node).copied().unwrap_or(e.time_us);
     let mut own: Vec<_> = events.iter().filter(|e| e.nodes.contains(&old.node)).collect();
@@ -127,12 +134,12 @@ fn own_account(events: &[MergedEvent], old: PrimaryTenure) -> Option<(Cause, &Me
             _ => return None,
         })
     };
-    own.iter().find_map(|e| Some((cause(e)?, *e))).or_else(|| {
+    own.iter().find_map(|e| cause(e).map(|cause| OwnAccount { cause, event: e })).or_else(|| {
         // A node that is started with room on its disk does not report `writes_accepted`.
         let is_restart = |e: &MergedEvent| is(e, Kind::Started) && time(e) <= began;
         let is_room = |e: &MergedEvent| is(e, Kind::WritesRefused) || is(e, Kind::WritesAccepted) || is_restart(e);
         let last = own.iter().rfind(|e| is_room(e) && time(e) < ended.saturating_add(SLACK_US))?;
-        is(last, Kind::WritesRefused).then_some((Cause::DiskFull, *last))
+        is(last, Kind::WritesRefused).then_some(OwnAccount { cause: Cause::DiskFull, event: last })
     })
 }
 
@@ -144,17 +151,17 @@ fn failover(events: &[MergedEvent], old: PrimaryTenure, new: PrimaryTenure) -> F
     let promoted = events.iter().find(|e| is(e, Kind::PromotedWithLoss) && is_at_start(e));
     let own = own_account(events, old);
     // A primary also reaches too few nodes if these are not running.
-    let restarted = own.filter(|(cause, _)| *cause == Cause::NetworkCut).and_then(|(_, cut)| {
+    let restarted = own.filter(|own| own.cause == Cause::NetworkCut).and_then(|OwnAccount { event: cut, .. }| {
         let is_between = |e: &MergedEvent| (cut.time_us..new.from_us).contains(&e.time_us);
         events.iter().find(|e| is(e, Kind::Started) && !e.nodes.contains(&old.node) && is_between(e))
     });
     // A primary that has handed over was killed only afterward.
-    let own = own.filter(|(cause, _)| *cause != Cause::Killed || asked.is_none());
+    let own = own.filter(|own| own.cause != Cause::Killed || asked.is_none());
     let node = old.node;
     // It would have said if an operator had asked for the change.
     let is_reporting =
         events.iter().any(|e| is(e, Kind::RoleChanged) && e.nodes.contains(&node) && epoch(e) > Some(old.epoch));
-    let (cause, explanation) = match own.map(|(cause, _)| cause) {
+    let (cause, explanation) = match own.map(|own| own.cause) {
         _ if restarted.is_some() => (Cause::OthersDown, format!("too few nodes were running for node {node} to lead")),
         Some(cause) => (cause, describe(cause, node)),
         None if asked.is_some() && is_reporting => (Cause::Automatic, describe(Cause::Automatic, node)),
@@ -171,7 +178,7 @@ fn failover(events: &[MergedEvent], old: PrimaryTenure, new: PrimaryTenure) -> F
         }
         None => (Cause::Unknown, describe(Cause::Unknown, node)),
     };
-    let evidence = [own.map(|(_, event)| event), restarted, gone, asked, promoted];
+    let evidence = [own.map(|own| own.event), restarted, gone, asked, promoted];
     let mut evidence: Vec<_> = evidence.into_iter().flatten().cloned().collect();
     evidence.sort_by_key(|e| e.time_us);
     let PrimaryTenure { epoch, node: new_primary, from_us: time_us } = new;

@@ -6,6 +6,7 @@ mod cause;
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
+use std::ops::Range;
 
 use mainstay_backup::evidence::recovery::RecoveryMethod;
 use mainstay_proto::v1::LostWrites;
@@ -94,7 +95,7 @@ pub struct IncidentReport {
     unmeasured: Vec<String>,
     /// The time ranges that contain the unmeasured outages.
     #[serde(skip)]
-    doubtful_us: Vec<(u64, u64)>,
+    doubtful_us: Vec<Range<u64>>,
     /// The failure of the last cluster that was replaced. Its events may have died with it, so the time before is not known.
     #[serde(skip)]
     forgotten_until_us: Option<u64>,
@@ -120,15 +121,15 @@ impl IncidentReport {
         let unmeasured = unmeasured(&facts);
         // Before its first primary, a cluster had no clients to interrupt.
         let outages = unmeasured.iter().filter(|e| e.details.epoch != Some(1));
-        let doubtful_us: Vec<_> = outages.map(|e| (last_known_primary_us(&facts, e), e.time_us)).collect();
+        let doubtful_us: Vec<_> = outages.map(|e| last_known_primary_us(&facts, e)..e.time_us).collect();
         let replaced = facts.recoveries.iter().filter(|r| r.record.method != RecoveryMethod::Promotion);
         let forgotten_until_us =
             replaced.filter_map(|r| r.record.outage_from_us()).max().filter(|us| *us > facts.from_us);
-        let measured = || interruptions.iter().map(|i| (i.from_us, i.to_us));
+        let measured = || interruptions.iter().map(|i| i.from_us..i.to_us);
         Self {
             is_interruption_known: is_complete && doubtful_us.is_empty() && forgotten_until_us.is_none(),
             forgotten_until_us,
-            interrupted_ms: total_us(measured().chain(doubtful_us.iter().copied())).div_ceil(1000),
+            interrupted_ms: total_us(measured().chain(doubtful_us.iter().cloned())).div_ceil(1000),
             measured_ms: total_us(measured()).div_ceil(1000),
             doubtful_us,
             is_loss_known,
@@ -199,14 +200,14 @@ fn interruptions(facts: &IncidentFacts) -> Vec<Interruption> {
 }
 
 /// Returns the total time of the interruptions. Counts a time only once if they overlap.
-fn total_us(ranges: impl Iterator<Item = (u64, u64)>) -> u64 {
+fn total_us(ranges: impl Iterator<Item = Range<u64>>) -> u64 {
     let mut ranges: Vec<_> = ranges.collect();
-    ranges.sort_unstable();
+    ranges.sort_unstable_by_key(|range| range.start);
     let mut total = 0;
     let mut end = 0;
-    for (from, to) in ranges {
-        total += to.saturating_sub(from.max(end));
-        end = end.max(to);
+    for range in ranges {
+        total += range.end.saturating_sub(range.start.max(end));
+        end = end.max(range.end);
     }
     total
 }
@@ -377,8 +378,8 @@ impl IncidentReport {
         let is_doubtful = |c: u64| {
             let created = self.events.iter().find(|e| is_new_primary(e) && e.details.epoch == Some(1));
             let known_from_us = self.forgotten_until_us.or(created.map(|e| e.time_us));
-            let mut all = self.doubtful_us.iter().copied().chain(known_from_us.map(|to| (0, to)));
-            all.any(|(from, to)| (column(from)..=column(to)).contains(&c))
+            let mut all = self.doubtful_us.iter().cloned().chain(known_from_us.map(|to| 0..to));
+            all.any(|range| (column(range.start)..=column(range.end)).contains(&c))
         };
         row("writes", &|c| {
             [(waits(c), '░'), (is_doubtful(c), '?')].iter().find(|(is_so, _)| *is_so).map_or('█', |(_, mark)| *mark)

@@ -90,9 +90,10 @@ pub fn judge(facts: &ClusterFacts) -> Vec<Finding> {
 /// node receives its transfer.
 fn with_transfer(mut finding: Finding, facts: &ClusterFacts) -> Finding {
     let lost = facts.nodes().find(|node| finding.kind == Kind::NodeLost && finding.node == Some(node.id));
-    if let Some((done, total)) = lost.and_then(|node| node.transfer) {
-        finding.text +=
-            &format!(" yet: it is fetching all data, and has {} of {}", size::bytes(done), size::bytes(total));
+    if let Some(transfer) = lost.and_then(|node| node.transfer) {
+        let done = size::bytes(transfer.done_bytes);
+        let total = size::bytes(transfer.total_bytes);
+        finding.text += &format!(" yet: it is fetching all data, and has {done} of {total}");
     }
     finding
 }

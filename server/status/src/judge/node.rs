@@ -1,5 +1,6 @@
 //! The rules for what a node says about itself, whatever its role is.
 
+use mainstay_proto::v1::TransferProgress;
 use mainstay_replication::core::SYNC_TIME_MAX;
 
 use crate::facts::{NodeFacts, PrimaryFacts, RemoteTableFacts, Role, StandbyFacts};
@@ -84,17 +85,17 @@ pub(super) fn backup_problem(node: &NodeFacts, primary: Option<&PrimaryFacts>) -
 }
 
 /// Says that a node depends on a repository after an instant restore, and for how long.
-fn remote_text(r: &RemoteTableFacts, transfer: Option<(u64, u64)>) -> String {
+fn remote_text(r: &RemoteTableFacts, transfer: Option<TransferProgress>) -> String {
     let left = match (&r.error, r.left_ms) {
         (Some(error), _) => format!("the last attempt to fetch them failed: {error}"),
         (None, None) => "it is fetching them".to_owned(),
         (None, Some(ms)) => format!("it is fetching them, which takes about {} more", size::millis(ms)),
     };
-    let transfer = transfer.map_or_else(String::new, |(done, total)| {
+    let transfer = transfer.map_or_else(String::new, |transfer| {
         format!(
             "it is fetching all data from the primary instead, and has {} of {}; ",
-            size::bytes(done),
-            size::bytes(total)
+            size::bytes(transfer.done_bytes),
+            size::bytes(transfer.total_bytes)
         )
     });
     format!(

@@ -6,13 +6,22 @@
 use crate::facts::NodeFacts;
 use crate::{Finding, Kind};
 
-/// The major and the minor version of the previous release.
-const PREVIOUS: (u64, u64) = (0, 8);
+/// A version without its patch number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Release {
+    major: u64,
+    minor: u64,
+}
+
+/// The previous release.
+const PREVIOUS: Release = Release { major: 0, minor: 8 };
 const THIS: &str = env!("CARGO_PKG_VERSION");
 
-fn major_and_minor(version: &str) -> Option<(u64, u64)> {
+fn major_and_minor(version: &str) -> Option<Release> {
     let mut numbers = version.split('.').map(|number| number.parse().ok());
-    Some((numbers.next()??, numbers.next()??))
+    let major = numbers.next()??;
+    let minor = numbers.next()??;
+    Some(Release { major, minor })
 }
 
 /// Whether a node must not run beside this release.
@@ -21,7 +30,7 @@ pub(crate) fn is_too_old(node: &NodeFacts) -> bool {
 }
 
 pub(super) fn too_old(node: &NodeFacts) -> Option<Finding> {
-    let (major, minor) = PREVIOUS;
+    let Release { major, minor } = PREVIOUS;
     let text = || {
         format!(
             "node {} reports version {}, which is too old to run beside {THIS}; stop all nodes that are older than \
@@ -38,8 +47,8 @@ mod tests {
 
     #[test]
     fn the_previous_release_follows_the_version_of_the_workspace() {
-        let (major, minor) = PREVIOUS;
+        let Release { major, minor } = PREVIOUS;
         let this = major_and_minor(THIS).unwrap();
-        assert!([(major, minor + 1), (major + 1, 0)].contains(&this), "update PREVIOUS for {THIS}");
+        assert!([(major, minor + 1), (major + 1, 0)].contains(&(this.major, this.minor)), "update PREVIOUS for {THIS}");
     }
 }

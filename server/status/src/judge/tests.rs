@@ -8,8 +8,8 @@ use mainstay_replication::survival::{CommitBlocker, SurvivalFacts};
 
 use super::*;
 use crate::facts::{
-    ArchiveFacts, FailureDomain, LinkFacts, NewestBaseBackup, RemoteTableFacts, ReportedValue, RepositoryDamage, Role,
-    StandbyFacts, TestRestore,
+    ArchiveFacts, FailureDomain, LinkFacts, LossCost, NewestBaseBackup, RemoteTableFacts, ReportedValue,
+    RepositoryDamage, Role, StandbyFacts, TestRestore,
 };
 use crate::problems::{Problem, ProblemKind};
 use crate::{EndpointResponse, Level};
@@ -130,6 +130,10 @@ fn witness(facts: &mut ClusterFacts, is_reached: bool) {
     p.members[2].caught_up = is_reached;
 }
 
+fn transfer(done_bytes: u64, total_bytes: u64) -> v1::TransferProgress {
+    v1::TransferProgress { done_bytes, total_bytes }
+}
+
 /// Each letter is the zone of a node, and a capital is a witness. The nodes after `+` are spares.
 pub(crate) fn in_zones<'a>(
     facts: &'a mut ClusterFacts,
@@ -147,7 +151,8 @@ pub(crate) fn in_zones<'a>(
     p.mode = Some(mode);
     p.min_in_sync = Some(min_in_sync);
     let survival = SurvivalFacts::healthy(p.rule().unwrap());
-    p.if_lost = survival.zones().map(|(zone, cost)| (FailureDomain::Zone(zone.into()), cost)).collect();
+    p.if_lost =
+        survival.zones().map(|(zone, impact)| LossCost { lost: FailureDomain::Zone(zone.into()), impact }).collect();
     p
 }
 
@@ -261,7 +266,7 @@ const TABLE: &[Row] = &[
     (5, |f| in_zones(f, "aabbC", Mode::Quorum, 1).degrade_after_ms = Some(30_000), &[(Kind::BetterMode, "a stall of more than 30s")]),
     (4, |f| in_zones(f, "aba+c", Mode::Sync, 1).members[3].caught_up = false, &[]),
     (2, |f| primary(f).is_degraded = true, &[(Kind::Degraded, "fewer copies")]),
-    (2, |f| (node(f, 2).transfer, primary(f).replicas[0].is_connected) = (Some((1 << 30, 4 << 30)), false), &[(Kind::NodeLost, "fetching all data, and has 1.00 GiB of 4.00 GiB")]),
+    (2, |f| (node(f, 2).transfer, primary(f).replicas[0].is_connected) = (Some(transfer(1 << 30, 4 << 30)), false), &[(Kind::NodeLost, "fetching all data, and has 1.00 GiB of 4.00 GiB")]),
     (2, |f| primary(f).replicas[0].is_connected = false, &[(Kind::NodeLost, "node 2 is not connected")]),
     (2, |f| (f.endpoints[1].1, primary(f).replicas[0].is_connected) = (Err("refused".into()), false), &[(Kind::NodeLost, "n2 does not answer: refused")]),
     (2, |f| _ = f.endpoints.remove(0), &[(Kind::NoPrimary, "no primary")]),
@@ -298,7 +303,7 @@ const TABLE: &[Row] = &[
     (2, |f| node(f, 2).damaged_files = 1, &[(Kind::DataDamaged, "node 2")]),
     (2, |f| { node(f, 2).damaged_files = 1; has_problem(f, 2, ProblemKind::Damage, "table 7") }, &[(Kind::DataDamaged, "table 7")]),
     (1, |f| node(f, 1).remote = Some(remote()), &[(Kind::DataRemote, "2 tables")]),
-    (1, |f| (node(f, 1).remote, node(f, 1).transfer) = (Some(remote()), Some((1, 9))), &[(Kind::DataRemote, "from the primary instead")]),
+    (1, |f| (node(f, 1).remote, node(f, 1).transfer) = (Some(remote()), Some(transfer(1, 9))), &[(Kind::DataRemote, "from the primary instead")]),
     (3, |f| archive(f).unused_points = vec!["instant-1".into()], &[(Kind::UnusedRestorePoint, "backup unpin instant-1")]),
     (3, |f| (archive(f).unused_points, primary(f).members[1].has_remote_tables) = (vec!["instant-1".into()], true), &[]),
 

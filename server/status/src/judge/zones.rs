@@ -20,16 +20,30 @@ pub(super) fn findings(p: &PrimaryFacts) -> Option<Finding> {
     misplaced_votes(p, &rule).or_else(|| better_mode(p, &rule))
 }
 
-/// Returns, for the loss of each zone, what happens to the data and whether writes stop.
-fn costs(rule: &CommitRule) -> Vec<(DurabilityImpact, bool)> {
+/// What the loss of a zone costs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ZoneCost {
+    data: DurabilityImpact,
+    stops_writes: bool,
+}
+
+/// Returns the cost of each zone.
+fn costs(rule: &CommitRule) -> Vec<ZoneCost> {
     SurvivalFacts::healthy(rule.clone())
         .zones()
-        .map(|(_, cost)| (cost.durability, cost.availability == AvailabilityImpact::Stop))
+        .map(|(_, cost)| ZoneCost {
+            data: cost.durability,
+            stops_writes: cost.availability == AvailabilityImpact::Stop,
+        })
         .collect()
 }
 
-fn worst(rule: &CommitRule) -> (DurabilityImpact, bool) {
-    costs(rule).into_iter().fold((DurabilityImpact::Safe, false), |all, one| (all.0.max(one.0), all.1 || one.1))
+fn worst(rule: &CommitRule) -> ZoneCost {
+    let costs = costs(rule);
+    ZoneCost {
+        data: costs.iter().map(|cost| cost.data).fold(DurabilityImpact::Safe, Ord::max),
+        stops_writes: costs.iter().any(|cost| cost.stops_writes),
+    }
 }
 
 /// Whether one zone alone can commit. If so, a stall before the loss of that zone can cost data that the table calls
@@ -38,17 +52,19 @@ fn commits_in_one_zone(rule: &CommitRule) -> bool {
     SurvivalFacts::healthy(rule.clone()).can_commit_in_one_zone()
 }
 
-fn is_better(new: &[(DurabilityImpact, bool)], old: &[(DurabilityImpact, bool)]) -> bool {
-    new != old && new.iter().zip(old).all(|(new, old)| new.0 <= old.0 && new.1 <= old.1)
+fn is_better(new: &[ZoneCost], old: &[ZoneCost]) -> bool {
+    new != old && new.iter().zip(old).all(|(new, old)| new.data <= old.data && new.stops_writes <= old.stops_writes)
 }
 
 /// Describes the benefit of the commit rule `new` over `old`.
 fn gain(old: &CommitRule, new: &CommitRule) -> &'static str {
-    match worst(new) {
-        (DurabilityImpact::Safe | DurabilityImpact::Bounded, false) if worst(old).1 => {
+    let before = worst(old);
+    let after = worst(new);
+    match after.data {
+        DurabilityImpact::Safe | DurabilityImpact::Bounded if before.stops_writes && !after.stops_writes => {
             "the cluster would survive the loss of any one zone"
         }
-        (DurabilityImpact::Safe, _) if worst(old).0 != DurabilityImpact::Safe => {
+        DurabilityImpact::Safe if before.data != DurabilityImpact::Safe => {
             "the data would be safe if any one zone were lost"
         }
         _ if commits_in_one_zone(old) && !commits_in_one_zone(new) => "each commit would need two zones",
@@ -64,7 +80,7 @@ fn misplaced_votes(p: &PrimaryFacts, present: &CommitRule) -> Option<Finding> {
     let mut best = present.clone();
     let mut commands = Vec::new();
     let mut needed = 0;
-    while let Some((voter, spare)) = next_move(&rule, &ready) {
+    while let Some(VoteMove { voter, spare }) = next_move(&rule, &ready) {
         rule.members.retain(|m| m.node.0 != voter);
         rule.members.iter_mut().filter(|m| m.node.0 == spare).for_each(|m| m.part = Part::Voter);
         commands.push(format!("`mainstay cluster replace {voter} --with {spare}`"));
@@ -83,13 +99,19 @@ fn misplaced_votes(p: &PrimaryFacts, present: &CommitRule) -> Option<Finding> {
     (needed > 0).then(|| Finding::new(Kind::VoteMisplaced, text))
 }
 
-/// Returns a voter and a spare that would spread the votes more evenly if they exchanged their parts.
-fn next_move(rule: &CommitRule, ready: &[u64]) -> Option<(u64, u64)> {
+/// The IDs of two nodes that exchange their parts.
+struct VoteMove {
+    voter: u64,
+    spare: u64,
+}
+
+/// Returns a move that would spread the votes more evenly.
+fn next_move(rule: &CommitRule, ready: &[u64]) -> Option<VoteMove> {
     let votes = |of: &&Member| rule.members.iter().filter(|m| m.part.votes() && m.zone == of.zone).count();
     let with_part = |part| rule.members.iter().filter(move |m| m.part == part && !m.zone.is_empty());
     let voter = with_part(Part::Voter).filter(|m| m.disk != rule.primary).max_by_key(votes)?;
     let spare = with_part(Part::Spare).filter(|m| ready.contains(&m.node.0)).min_by_key(votes)?;
-    (votes(&voter) > votes(&spare) + 1).then_some((voter.node.0, spare.node.0))
+    (votes(&voter) > votes(&spare) + 1).then_some(VoteMove { voter: voter.node.0, spare: spare.node.0 })
 }
 
 /// Suggests a mode in which the loss of a zone costs less. It never offers a lower minimum in mode `sync`: the operator

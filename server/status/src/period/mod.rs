@@ -22,7 +22,7 @@ use super::recovery::RecoverySummary;
 use crate::events::{Event, Kind};
 use crate::prediction::Assumptions;
 pub use outcome::ObjectiveOutcome;
-use outcome::{Evidence, ObjectiveAccessors, Outage, RPO, RTO};
+use outcome::{Evidence, Judgment, ObjectiveAccessors, Outage, RPO, RTO};
 
 /// A period that ends now ends with the newest evidence instead, unless that is older than this.
 const FRESH_US: u64 = 60_000_000;
@@ -139,13 +139,14 @@ impl PeriodReport {
         let judge = |figures: &ObjectiveAccessors, all: [&[Interval]; 3], set_ms: Option<u64>| {
             let [proved, whole, open_failovers] = &all.map(|all| within(all, from_us, to_us).collect::<Vec<_>>());
             let evidence = Evidence { from_us, to_us, proved, whole, open_failovers, tests: &tests, outages: &outages };
-            let (outcome, states) = figures.judge(evidence);
+            let Judgment { outcome, states } = figures.judge(evidence);
             // An objective without any evidence is still set.
             let objective_ms = outcome.objective_ms.or(set_ms.filter(|_| whole.is_empty()));
-            (ObjectiveOutcome { objective_ms, ..outcome }, states)
+            Judgment { outcome: ObjectiveOutcome { objective_ms, ..outcome }, states }
         };
-        let (rpo_outcome, rpo_states) = judge(&RPO, [&rpo, &whole[0], &exposure::open_failovers(&history)], rpo_ms);
-        let (rto_outcome, rto_states) = judge(&RTO, [&rto, &whole[1], &[]], rto_ms);
+        let Judgment { outcome: rpo_outcome, states: rpo_states } =
+            judge(&RPO, [&rpo, &whole[0], &exposure::open_failovers(&history)], rpo_ms);
+        let Judgment { outcome: rto_outcome, states: rto_states } = judge(&RTO, [&rto, &whole[1], &[]], rto_ms);
         Self {
             from_us,
             to_us,

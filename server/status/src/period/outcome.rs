@@ -1,6 +1,7 @@
 //! Judges one objective during a period, and says why it is missed or not proved.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use mainstay_backup::evidence::objectives::ReportEvent;
 use mainstay_backup::evidence::objectives::intervals::{Interval, State, flatten, gaps};
@@ -117,40 +118,64 @@ impl Evidence<'_> {
 }
 
 /// Says for how long and when something was so, or returns `None` if it never was. The ranges are in order.
-fn when(what: &str, ranges: impl IntoIterator<Item = (u64, u64)>) -> Option<String> {
+fn when(what: &str, ranges: impl IntoIterator<Item = Range<u64>>) -> Option<String> {
     let ranges: Vec<_> = ranges.into_iter().collect();
-    let runs = ranges.chunk_by(|earlier, later| earlier.1 == later.0);
-    let runs: Vec<_> = runs.filter_map(|run| Some((run.first()?.0, run.last()?.1))).collect();
+    let runs = ranges.chunk_by(|earlier, later| earlier.end == later.start);
+    let runs: Vec<_> = runs.filter_map(|run| Some(run.first()?.start..run.last()?.end)).collect();
     let length = |us: u64| millis_up(us.div_ceil(1000));
-    let describe = |(from_us, to_us): &(u64, u64)| match (utc_seconds(*from_us), utc_seconds(*to_us)) {
-        (from, to) if from == to => format!("for {} at {from}", length(to_us - from_us)),
-        (from, to) => format!("for {} from {from} to {to}", length(to_us - from_us)),
+    let describe = |run: &Range<u64>| match (utc_seconds(run.start), utc_seconds(run.end)) {
+        (from, to) if from == to => format!("for {} at {from}", length(run.end - run.start)),
+        (from, to) => format!("for {} from {from} to {to}", length(run.end - run.start)),
     };
     match runs.as_slice() {
         [] => None,
         [only] => Some(format!("{what} {}", describe(only))),
-        [.., (last_us, _)] => {
-            let total = length(runs.iter().map(|(from_us, to_us)| to_us - from_us).sum());
+        [.., last] => {
+            let total = length(runs.iter().map(|run| run.end - run.start).sum());
             let mut listed: Vec<_> = runs.iter().take(TIMES_LISTED).map(describe).collect();
             let more = runs.len() - listed.len();
-            listed.extend((more > 0).then(|| format!("and {more} more, the last at {}", utc_seconds(*last_us))));
+            listed.extend((more > 0).then(|| format!("and {more} more, the last at {}", utc_seconds(last.start))));
             Some(format!("{what} {} times, for {total} in all ({})", runs.len(), listed.join(", ")))
         }
     }
 }
 
-/// A value in milliseconds, whether it is only an upper bound, and where it comes from.
-type Value = (u64, bool, &'static str);
+/// A measurement of the RPO or the RTO. The order of the fields decides which one is the worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Value {
+    ms: u64,
+    is_upper_bound: bool,
+    source: &'static str,
+}
+
+/// A drill that counts, with its figure and the objective of its time.
+struct Drill<'a> {
+    event: &'a ReportEvent,
+    ms: u64,
+    objective_ms: Option<u64>,
+}
+
+/// The result for one objective.
+pub(super) struct Judgment {
+    pub(super) outcome: ObjectiveOutcome,
+    /// The state of each moment, from which the verdict and the shares both follow.
+    pub(super) states: Vec<Interval>,
+}
 
 fn of_recovery(achieved: &AchievedObjective) -> Value {
-    (achieved.ms.unwrap_or(achieved.at_least_ms), achieved.is_upper_bound && achieved.ms.is_some(), "recovery")
+    Value {
+        ms: achieved.ms.unwrap_or(achieved.at_least_ms),
+        is_upper_bound: achieved.is_upper_bound && achieved.ms.is_some(),
+        source: "recovery",
+    }
 }
 
 /// Returns the highest value.
 fn worst(whole: &[Interval], drills_ms: impl Iterator<Item = u64>, achieved: &[AchievedObjective]) -> Option<Value> {
     let monitored = whole.iter().filter(|i| achieved.iter().all(|a| a.ms != i.worst_ms));
-    let values = monitored.filter_map(|i| Some((i.worst_ms?, i.is_upper_bound, "monitoring")));
-    let values = values.chain(drills_ms.map(|ms| (ms, false, "drill")));
+    let values = monitored
+        .filter_map(|i| i.worst_ms.map(|ms| Value { ms, is_upper_bound: i.is_upper_bound, source: "monitoring" }));
+    let values = values.chain(drills_ms.map(|ms| Value { ms, is_upper_bound: false, source: "drill" }));
     values.chain(achieved.iter().filter(|a| a.ms.is_some() || a.is_met.is_some()).map(of_recovery)).max()
 }
 
@@ -163,44 +188,45 @@ impl ObjectiveAccessors {
             None if objective_ms.is_some() => State::Unknown,
             _ => State::Measured,
         };
-        let sign_us = match state {
-            State::Measured if is_met.is_some() => (self.proved_from_us)(recovery),
-            State::Measured => recovery.record.last_sign_us,
-            _ => u64::MAX,
+        let from_us = match state {
+            State::Measured if is_met.is_some() => from_us.min((self.proved_from_us)(recovery)),
+            State::Measured => from_us.min(recovery.record.last_sign_us),
+            _ => from_us,
         };
         Interval {
             worst_ms: ms.filter(|_| state == State::Measured),
             is_upper_bound: true,
-            ..Interval::new(from_us.min(sign_us), to_us, state, objective_ms)
+            ..Interval::new(from_us, to_us, state, objective_ms)
         }
     }
 
-    /// Returns the drills that count, each with its figure and its objective.
-    fn drills<'a>(
-        &self,
-        evidence: Evidence<'a>,
-        objective_ms: Option<u64>,
-    ) -> Vec<(&'a ReportEvent, u64, Option<u64>)> {
+    /// Returns the drills that count.
+    fn drills<'a>(&self, evidence: Evidence<'a>, objective_ms: Option<u64>) -> Vec<Drill<'a>> {
         // A test restore is slowed down on purpose, so only a drill measures the time.
         let drills = evidence.tests.iter().filter(|entry| !entry.is_only_listed && is(entry, &[Kind::DrillFinished]));
         let objective_at = |us| if evidence.whole.is_empty() { objective_ms } else { evidence.objective_at(us) };
-        drills.filter_map(|drill| Some((drill, (self.drilled)(drill)?, objective_at(drill.time_us)))).collect()
+        let measured = |event: &'a ReportEvent| {
+            let ms = (self.drilled)(event)?;
+            Some(Drill { event, ms, objective_ms: objective_at(event.time_us) })
+        };
+        drills.filter_map(measured).collect()
     }
 
-    /// Judges one objective. Also returns the state of each moment, from which the verdict and the shares both follow.
-    pub(super) fn judge(&self, evidence: Evidence<'_>) -> (ObjectiveOutcome, Vec<Interval>) {
+    /// Judges one objective.
+    pub(super) fn judge(&self, evidence: Evidence<'_>) -> Judgment {
         let Evidence { from_us, to_us, proved, whole, open_failovers, outages, .. } = evidence;
         let achieved: Vec<_> = outages.iter().map(|outage| (self.achieved)(outage.recovery)).collect();
         let objective_ms = whole.iter().rev().find_map(|i| i.objective_ms);
         let objective_ms = objective_ms.or_else(|| achieved.iter().rev().find_map(|a| a.objective_ms));
         let drills = self.drills(evidence, objective_ms);
-        let worst = worst(&[whole, open_failovers].concat(), drills.iter().map(|(_, ms, _)| *ms), &achieved);
+        let worst = worst(&[whole, open_failovers].concat(), drills.iter().map(|drill| drill.ms), &achieved);
 
-        let late_drills = drills.iter().filter(|(_, ms, objective)| objective.is_some_and(|objective| *ms > objective));
+        let late_drills =
+            drills.iter().filter(|drill| drill.objective_ms.is_some_and(|objective| drill.ms > objective));
         let late_drills: Vec<_> = late_drills
-            .map(|(drill, _, objective)| {
+            .map(|Drill { event: drill, objective_ms, .. }| {
                 let began_us = drill.time_us.saturating_sub(drill.rto_ms.unwrap_or(0).saturating_mul(1000));
-                evidence.mark(began_us, drill.time_us, State::Missed, *objective)
+                evidence.mark(began_us, drill.time_us, State::Missed, *objective_ms)
             })
             .collect();
         let recoveries = |is_met: Option<bool>, state: State| -> Vec<_> {
@@ -218,7 +244,7 @@ impl ObjectiveAccessors {
         let total = ObjectiveTotals::of(states.iter().copied());
 
         let times = |what: &str, all: &[Interval], is_so: &dyn Fn(&Interval) -> bool| {
-            when(what, all.iter().filter(|i| is_so(i)).map(|i| (i.from_us, i.to_us)))
+            when(what, all.iter().filter(|i| is_so(i)).map(|i| i.from_us..i.to_us))
         };
         let is_miss = |i: &Interval, state| i.state == state && i.objective_ms.is_some();
         let [drill, recovery, test, unchecked] = marks.map(|(why, marks)| (!marks.is_empty()).then(|| why.to_owned()));
@@ -227,7 +253,10 @@ impl ObjectiveAccessors {
             times(self.miss, proved, &|i| is_miss(i, State::Missed)),
             drill,
             recovery,
-            when("there is no evidence", gaps(whole, from_us, to_us)),
+            when(
+                "there is no evidence",
+                gaps(whole, from_us, to_us).into_iter().map(|(from_us, to_us)| from_us..to_us),
+            ),
             times("the repository may have been damaged or out of reach", proved, &|i| i.state == State::Unknown),
             times("a write that a failover has lost may have been at risk", open_failovers, &|_| true),
             times("no objective was set", whole, &|i| i.objective_ms.is_none()),
@@ -240,10 +269,10 @@ impl ObjectiveAccessors {
         let outcome = ObjectiveOutcome {
             objective_ms,
             earlier_objectives_ms: earlier.into_iter().filter(|ms| Some(*ms) != objective_ms).collect(),
-            worst_ms: worst.map(|(ms, ..)| ms),
-            worst_is_upper_bound: worst.is_some_and(|(_, is_upper_bound, _)| is_upper_bound),
+            worst_ms: worst.map(|worst| worst.ms),
+            worst_is_upper_bound: worst.is_some_and(|worst| worst.is_upper_bound),
             worst_is_lower_bound: achieved.iter().any(|a| a.ms.is_none() && worst == Some(of_recovery(a))),
-            worst_source: worst.map(|(.., source)| source),
+            worst_source: worst.map(|worst| worst.source),
             unrestorable_ms: total.unrestorable_us.div_ceil(1000),
             met_share: share(total.met_us),
             missed_share: share(total.missed_us),
@@ -256,7 +285,7 @@ impl ObjectiveAccessors {
             },
         };
         debug_assert_eq!(outcome.reasons.is_empty(), outcome.is_met == Some(true), "{outcome:?}");
-        (outcome, states)
+        Judgment { outcome, states }
     }
 }
 
@@ -266,7 +295,7 @@ mod tests {
 
     #[test]
     fn separate_times_are_described_separately() {
-        let said = |ranges: &[(u64, u64)]| when("late", ranges.iter().map(|(a, b)| (a * 1_000_000, b * 1_000_000)));
+        let said = |ranges: &[(u64, u64)]| when("late", ranges.iter().map(|(a, b)| a * 1_000_000..b * 1_000_000));
         assert_eq!(said(&[]), None);
         assert_eq!(said(&[(1, 3), (3, 6)]), said(&[(1, 6)]));
         let two = said(&[(1, 3), (50, 53)]).unwrap();
