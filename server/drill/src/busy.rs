@@ -3,16 +3,14 @@
 use mainstay_status::format::plural::counted;
 
 use super::measure::{CallSample, SampleKind};
-use super::system::CpuTicks;
 
 /// The processors must be idle for at least this share of the time.
 const IDLE_MIN: f64 = 0.15;
 /// Nine of ten writes must be sent at most this late. That also notices a container that gets only a part of the machine.
 const LATE_US_MAX: u64 = 5_000;
 
-/// Says why the machine was too busy between two readings, during which these samples were taken.
-pub(super) fn why(ticks: Option<(CpuTicks, CpuTicks)>, samples: &[CallSample]) -> Option<String> {
-    let idle = ticks.map(|(from, to)| to.1.saturating_sub(from.1) as f64 / to.0.saturating_sub(from.0).max(1) as f64);
+/// Says why the machine was too busy while these samples were taken. `idle` is the share of that time in which its processors were idle.
+pub(super) fn why(idle: Option<f64>, samples: &[CallSample]) -> Option<String> {
     if let Some(idle) = idle.filter(|idle| *idle < IDLE_MIN) {
         return Some(format!("its processors were {:.0} % busy", 100.0 * (1.0 - idle)));
     }
@@ -35,13 +33,16 @@ pub(super) fn warning(runs: &[Option<&str>]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::system::CpuTicks;
 
     #[test]
     fn full_processors_and_late_writes_are_too_busy() {
         let late = |sent_us| {
             [CallSample { kind: SampleKind::Write, intended_us: 0, sent_us, done_us: 0, ledger_us: 0, epoch: None }]
         };
-        let idle = |percent: u64| Some((CpuTicks(100, 50), CpuTicks(200, 50 + percent)));
+        let idle = |percent: u64| {
+            Some(CpuTicks { total: 200, idle: 50 + percent }.idle_since(CpuTicks { total: 100, idle: 50 }))
+        };
         assert_eq!(why(idle(40), &late(1_000)), None);
         assert_eq!(why(idle(5), &late(1_000)).unwrap(), "its processors were 95 % busy");
         assert!(why(None, &late(9_000)).unwrap().contains("9 ms late"));

@@ -106,9 +106,15 @@ struct Evidence {
     is_torn: bool,
 }
 
+/// A write of the ledger, and what the data shows of it.
+struct CheckedWrite<'a> {
+    attempt: &'a Attempt,
+    evidence: Evidence,
+}
+
 struct Comparer<'a> {
     expected: ExpectedState,
-    writes: Vec<(&'a Attempt, Evidence)>,
+    writes: Vec<CheckedWrite<'a>>,
     out: CheckResult,
 }
 
@@ -132,7 +138,10 @@ pub(super) fn compare_except(
 ) -> CheckResult {
     debug_assert!(attempts.is_sorted_by_key(|a| a.id));
     let receipt_lsn = |a: &Attempt| found.get(&receipt_key(a.id)).map(|receipt| receipt.version);
-    let writes = attempts.iter().map(|a| (a, Evidence { receipt_lsn: receipt_lsn(a), ..Evidence::default() }));
+    let writes = attempts.iter().map(|attempt| CheckedWrite {
+        attempt,
+        evidence: Evidence { receipt_lsn: receipt_lsn(attempt), ..Evidence::default() },
+    });
     let mut comparer = Comparer { expected, writes: writes.collect(), out: CheckResult::default() };
     let mut found = found.iter().filter(|(key, _)| !judged.contains(*key)).peekable();
     for (key, last) in comparer.replay().into_iter().filter(|(key, _)| !judged.contains(*key)) {
@@ -150,7 +159,7 @@ pub(super) fn compare_except(
 
 /// Checks only the reads, for a cluster whose keys cannot be read back. No loss excuses a stale read then.
 pub(super) fn compare_reads(attempts: &[Attempt], reads: &[HotKeyRead]) -> CheckResult {
-    let writes = attempts.iter().map(|a| (a, Evidence::default())).collect();
+    let writes = attempts.iter().map(|attempt| CheckedWrite { attempt, evidence: Evidence::default() }).collect();
     let mut comparer = Comparer { expected: ExpectedState::default(), writes, out: CheckResult::default() };
     comparer.check_reads(reads);
     comparer.out
@@ -173,8 +182,12 @@ impl ExpectedState {
 impl<'a> Comparer<'a> {
     /// Applies the writes that have a receipt, in the order of the log.
     fn replay(&self) -> BTreeMap<&'a str, LastChange> {
-        let mut log: Vec<_> =
-            self.writes.iter().enumerate().filter_map(|(write, (a, e))| Some((e.receipt_lsn?, write, *a))).collect();
+        let mut log: Vec<_> = self
+            .writes
+            .iter()
+            .enumerate()
+            .filter_map(|(write, checked)| checked.evidence.receipt_lsn.map(|lsn| (lsn, write, checked.attempt)))
+            .collect();
         log.sort_by_key(|(lsn, ..)| *lsn);
         let mut state = BTreeMap::new();
         for (lsn, write, attempt) in log {
@@ -196,7 +209,7 @@ impl<'a> Comparer<'a> {
     }
 
     fn check_key(&mut self, key: &str, last: LastChange, found: Option<&FoundValue>) {
-        let Some((_, evidence)) = self.writes.get_mut(last.write) else { return };
+        let Some(CheckedWrite { evidence, .. }) = self.writes.get_mut(last.write) else { return };
         match (last.hash, found) {
             (None, None) => evidence.is_visible = true,
             (None, Some(f)) if f.version < last.lsn => {
@@ -230,8 +243,9 @@ impl<'a> Comparer<'a> {
 
     /// Returns whether a write without a receipt has put this value, and marks that write as torn.
     fn find_writer_without_receipt(&mut self, key: &str, found: &FoundValue) -> bool {
-        let at = writer_of(&found.value).and_then(|id| self.writes.binary_search_by_key(&id, |(a, _)| a.id).ok());
-        let Some((attempt, evidence)) = at.and_then(|at| self.writes.get_mut(at)) else { return false };
+        let at =
+            writer_of(&found.value).and_then(|id| self.writes.binary_search_by_key(&id, |write| write.attempt.id).ok());
+        let Some(CheckedWrite { attempt, evidence }) = at.and_then(|at| self.writes.get_mut(at)) else { return false };
         let is_writer = evidence.receipt_lsn.is_none() && attempt.changes.contains(&KeyChange::put(key, &found.value));
         evidence.is_torn |= is_writer;
         is_writer
@@ -239,7 +253,8 @@ impl<'a> Comparer<'a> {
 
     fn classify_writes(&mut self) {
         let out = &mut self.out;
-        for &(a, Evidence { receipt_lsn, is_visible, is_torn }) in &self.writes {
+        for &CheckedWrite { attempt: a, evidence } in &self.writes {
+            let Evidence { receipt_lsn, is_visible, is_torn } = evidence;
             if is_torn {
                 out.counts.torn += 1;
                 out.add_finding(|| format!("write {} is incomplete: only a part of {} is visible", a.id, names(a)));
@@ -272,11 +287,11 @@ impl<'a> Comparer<'a> {
 
     /// Counts the writes that have survived although an earlier one of the same history is lost.
     fn check_prefix_rule(&mut self) {
-        let position = |a: &Attempt| a.acked().map(|(epoch, lsn)| (epoch.max(self.expected.epoch_before), lsn, a.id));
-        let mut log: Vec<_> = self.writes.iter().filter_map(|(a, _)| position(a)).collect();
+        let position = |a: &Attempt| a.acked().map(|at| (at.epoch.max(self.expected.epoch_before), at.lsn, a.id));
+        let mut log: Vec<_> = self.writes.iter().filter_map(|write| position(write.attempt)).collect();
         log.retain(|(_, lsn, _)| self.expected.includes(*lsn));
         log.sort_unstable();
-        for history in log.chunk_by(|a, b| a.0 == b.0) {
+        for history in log.chunk_by(|(epoch, ..), (next_epoch, ..)| epoch == next_epoch) {
             let mut first_lost = None;
             for (_, lsn, id) in history {
                 if self.out.lost.contains(id) {
@@ -294,9 +309,9 @@ impl<'a> Comparer<'a> {
         let mut reads: Vec<_> = reads.iter().collect();
         reads.sort_by_key(|read| read.sent_us);
         let mut writes: Vec<_> =
-            self.writes.iter().map(|(a, _)| *a).filter(|a| !self.out.lost.contains(&a.id)).collect();
+            self.writes.iter().map(|write| write.attempt).filter(|a| !self.out.lost.contains(&a.id)).collect();
         writes.sort_by_key(|a| a.replied_us);
-        let mut writes = writes.into_iter().filter_map(|a| Some((a, a.acked()?.1))).peekable();
+        let mut writes = writes.into_iter().filter_map(|a| a.acked().map(|at| (a, at.lsn))).peekable();
         let mut newest: BTreeMap<String, u64> = (0..HOT_KEYS).map(|n| (hot_key(n), 0)).collect();
         for read in reads {
             while let Some((a, lsn)) = writes.next_if(|(a, _)| a.replied_us < read.sent_us) {
@@ -368,7 +383,7 @@ pub(super) fn measure_loss(attempts: &[Attempt], c: &CheckResult, faults_us: &[u
         seconds: fault_us.saturating_sub(first_us.unwrap_or(fault_us)) as f64 / 1e6,
         bytes: lost().map(Attempt::bytes).sum(),
         first_lost_lsn: c.first_lost_lsn,
-        last_lost_lsn: lost().filter_map(|a| a.acked().map(|(_, lsn)| lsn)).max(),
+        last_lost_lsn: lost().filter_map(|a| a.acked().map(|at| at.lsn)).max(),
         after_fault: lost().filter(|a| a.sent_us > fault_us).count() as u64,
         is_lower_bound: false,
     }

@@ -137,10 +137,21 @@ fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value.get(field).and_then(Value::as_str).unwrap_or("unknown")
 }
 
-/// Returns the worst verdict and its rank. A restore has that of its report.
-fn verdict<'a>(report: &'a Value, runs: &[&'a Value]) -> Option<(usize, &'a str)> {
+/// A verdict in a report. The greater one is worse.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RankedVerdict<'a> {
+    rank: usize,
+    word: &'a str,
+}
+
+/// Returns the worst verdict. A restore has that of its report.
+fn verdict<'a>(report: &'a Value, runs: &[&'a Value]) -> Option<RankedVerdict<'a>> {
     let verdicts = runs.iter().filter_map(|run| run.get("verdict").or(report.get("verdict"))?.as_str());
-    verdicts.filter_map(|v| Some((["pass", "partial", "fail"].iter().position(|known| *known == v)?, v))).max()
+    let ranked = |word| {
+        let rank = ["pass", "partial", "fail"].iter().position(|known| *known == word)?;
+        Some(RankedVerdict { rank, word })
+    };
+    verdicts.filter_map(ranked).max()
 }
 
 impl Measure {
@@ -193,7 +204,7 @@ pub fn compare(old: &Value, new: &Value) -> ReportComparison {
             out.changes.push(FigureChange { scenario: scenario.clone(), measure, old, new, is_better });
         };
         if let Some((was, is)) = verdict(old, old_runs).zip(verdict(new, new_runs)).filter(|(was, is)| was != is) {
-            add("verdict", was.1.to_owned(), is.1.to_owned(), is < was);
+            add("verdict", was.word.to_owned(), is.word.to_owned(), is < was);
         }
         for measure in &MEASURES {
             let was = measure.worst(old_runs);

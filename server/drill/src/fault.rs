@@ -44,13 +44,19 @@ pub(super) fn drop_archive_object(bucket: &Path, above: u64) -> anyhow::Result<S
     let mut objects = Vec::new();
     log_objects(&bucket.join("wal"), &mut objects)?;
     objects.sort();
-    let (_, path) =
-        objects.into_iter().find(|(first, _)| *first > above).context("there is no log object to remove")?;
+    let path =
+        objects.into_iter().find(|object| object.first_lsn > above).context("there is no log object to remove")?.path;
     std::fs::remove_file(&path)?;
     Ok(path.strip_prefix(bucket).unwrap_or(&path).display().to_string())
 }
 
-fn log_objects(dir: &Path, out: &mut Vec<(u64, PathBuf)>) -> anyhow::Result<()> {
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct LogObject {
+    first_lsn: u64,
+    path: PathBuf,
+}
+
+fn log_objects(dir: &Path, out: &mut Vec<LogObject>) -> anyhow::Result<()> {
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
@@ -59,21 +65,27 @@ fn log_objects(dir: &Path, out: &mut Vec<(u64, PathBuf)>) -> anyhow::Result<()> 
         }
         let name = entry.file_name();
         let range = name.to_str().and_then(|n| n.strip_suffix(".wal")).and_then(|n| n.split_once('-'));
-        if let Some(first) = range.and_then(|(_, first)| u64::from_str_radix(first, 16).ok()) {
-            out.push((first, entry.path()));
+        if let Some(first_lsn) = range.and_then(|(_, first)| u64::from_str_radix(first, 16).ok()) {
+            out.push(LogObject { first_lsn, path: entry.path() });
         }
     }
     Ok(())
 }
 
-/// Returns the number and total size of the log objects in the bucket.
-pub(super) fn archive_size(bucket: &Path) -> (u64, u64) {
+/// The number and the total size of the log objects in a repository.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ArchiveSize {
+    pub(super) objects: u64,
+    pub(super) bytes: u64,
+}
+
+pub(super) fn archive_size(bucket: &Path) -> ArchiveSize {
     let mut objects = Vec::new();
     if log_objects(&bucket.join("wal"), &mut objects).is_err() {
-        return (0, 0);
+        return ArchiveSize::default();
     }
-    let bytes = objects.iter().filter_map(|(_, p)| std::fs::metadata(p).ok()).map(|m| m.len()).sum();
-    (objects.len() as u64, bytes)
+    let bytes = objects.iter().filter_map(|object| std::fs::metadata(&object.path).ok()).map(|m| m.len()).sum();
+    ArchiveSize { objects: objects.len() as u64, bytes }
 }
 
 /// Deletes a key without recording it in the ledger.
@@ -94,10 +106,10 @@ mod tests {
             std::fs::write(epoch.join(format!("{last:016x}-{first:016x}.wal")), b"xy").unwrap();
         }
         std::fs::write(epoch.join("other.json"), b"").unwrap();
-        assert_eq!(archive_size(dir.path()), (3, 6));
+        assert_eq!(archive_size(dir.path()), ArchiveSize { objects: 3, bytes: 6 });
         let gone = drop_archive_object(dir.path(), 5).unwrap();
         assert!(gone.ends_with("0000000000000013-000000000000000a.wal"), "{gone}");
-        assert_eq!(archive_size(dir.path()), (2, 4));
+        assert_eq!(archive_size(dir.path()), ArchiveSize { objects: 2, bytes: 4 });
         assert!(drop_archive_object(dir.path(), 20).is_err());
     }
 }

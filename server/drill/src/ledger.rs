@@ -158,21 +158,32 @@ fn write_entries(mut file: std::fs::File, mut waiting: mpsc::Receiver<Job>) {
     }
 }
 
+/// A time after all others. A write without an outcome has this time of reply, so it counts as in flight at each later moment.
+const NEVER_US: u64 = u64::MAX;
+
+/// The place in the log that an acknowledgement names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct AckedAt {
+    pub(super) epoch: u64,
+    pub(super) lsn: u64,
+}
+
 /// A write with its reply, as recorded in the ledger.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Attempt {
     pub(super) id: u64,
     pub(super) sent_us: u64,
+    /// [`NEVER_US`] if the ledger has no outcome.
     pub(super) replied_us: u64,
     pub(super) changes: Vec<KeyChange>,
     pub(super) reply: Reply,
 }
 
 impl Attempt {
-    /// Returns epoch and LSN, if the write was acknowledged.
-    pub(super) const fn acked(&self) -> Option<(u64, u64)> {
+    /// Returns the place of the write in the log, if it was acknowledged.
+    pub(super) const fn acked(&self) -> Option<AckedAt> {
         match self.reply {
-            Reply::Acked { epoch, lsn, .. } => Some((epoch, lsn)),
+            Reply::Acked { epoch, lsn, .. } => Some(AckedAt { epoch, lsn }),
             Reply::Refused { .. } | Reply::Unknown { .. } => None,
         }
     }
@@ -226,13 +237,13 @@ fn parse(text: &str) -> anyhow::Result<LedgerContents> {
         match LedgerEntry::parse(line).with_context(|| format!("line {}", n + 1))? {
             LedgerEntry::Intent { id, at_us, changes, .. } => {
                 let reply = Reply::Unknown { code: "NO_OUTCOME".to_owned() };
-                let attempt = Attempt { id, sent_us: at_us, replied_us: u64::MAX, changes, reply };
+                let attempt = Attempt { id, sent_us: at_us, replied_us: NEVER_US, changes, reply };
                 if attempts.insert(id, attempt).is_some() {
                     bail!("line {}: write {id} was sent twice", n + 1);
                 }
             }
             LedgerEntry::Outcome { id, at_us, outcome } => {
-                let attempt = attempts.get_mut(&id).filter(|a| a.replied_us == u64::MAX);
+                let attempt = attempts.get_mut(&id).filter(|a| a.replied_us == NEVER_US);
                 let attempt = attempt.with_context(|| format!("line {}: an outcome without a write ({id})", n + 1))?;
                 attempt.replied_us = at_us;
                 attempt.reply = outcome;
@@ -266,7 +277,7 @@ mod tests {
         let mark = LedgerEntry::Mark { at_us: 1, what: "fault".into() };
         let r = parse(&text(&[intent(1), intent(2), acked(1), mark])).unwrap();
         assert_eq!((r.entries, r.attempts.len()), (4, 2));
-        assert_eq!(r.attempts[0].acked(), Some((1, 1)));
+        assert_eq!(r.attempts[0].acked(), Some(AckedAt { epoch: 1, lsn: 1 }));
         assert_eq!((r.attempts[0].sent_us, r.attempts[0].replied_us, r.attempts[0].bytes()), (10, 15, 8));
         assert_eq!(r.attempts[1].reply, Reply::Unknown { code: "NO_OUTCOME".into() }, "an intent without an outcome");
     }

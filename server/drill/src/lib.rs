@@ -34,4 +34,4 @@ pub use catalog::{Scenario, Selection};
 pub use fault::Sabotage;
 pub use runner::{DrillFuture, DrillOptions, ProgressCallback, run_scenarios};
 pub use system::can_cut;
-pub use verdict::{AllowedLoss, Verdict};
+pub use verdict::{AllowedLoss, Judgment, Verdict};

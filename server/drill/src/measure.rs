@@ -111,8 +111,9 @@ pub fn sustained(samples: &[CallSample], since_us: u64, old_epoch: u64, baseline
     let first_write_us = first_write(samples, since_us, old_epoch)?;
     let mut from = since_us;
     loop {
-        let (write_first, write_tenth) = consecutive_successes(&writes, from.max(first_write_us))?;
-        let (_, read_tenth) = consecutive_successes(&reads, from)?;
+        let Streak { first_us: write_first, last_us: write_tenth } =
+            consecutive_successes(&writes, from.max(first_write_us))?;
+        let read_tenth = consecutive_successes(&reads, from)?.last_us;
         let end = write_first + SUSTAINED_WINDOW_US;
         if writes.last().is_none_or(|s| s.done_us < end) {
             return None;
@@ -141,11 +142,17 @@ pub(super) fn longest_gap(samples: &[CallSample], from_us: u64, to_us: u64) -> u
     ends.windows(2).filter_map(|w| Some(w.last()? - w.first()?)).max().unwrap_or(0)
 }
 
-/// Returns the first and last end of the first ten consecutive successes that ended at or after `from`.
-fn consecutive_successes(calls: &[&CallSample], from: u64) -> Option<(u64, u64)> {
+/// When the first and the last of several successes in a row have ended.
+struct Streak {
+    first_us: u64,
+    last_us: u64,
+}
+
+/// Returns the first ten consecutive successes that ended at or after `from`.
+fn consecutive_successes(calls: &[&CallSample], from: u64) -> Option<Streak> {
     let start = calls.partition_point(|s| s.done_us < from);
     let ten = calls.get(start..)?.windows(STREAK).find(|w| w.iter().all(|s| s.ok()))?;
-    Some((ten.first()?.done_us, ten.last()?.done_us))
+    Some(Streak { first_us: ten.first()?.done_us, last_us: ten.last()?.done_us })
 }
 
 /// Latency of acknowledged writes, in milliseconds.

@@ -18,8 +18,10 @@ use mainstay_status::format::time::now_us;
 use serde::{Deserialize, Serialize};
 
 use super::measure::Clock;
-use super::report::{DrillReport, RecoveryStep, restore_ends, steps};
-use super::scratch::{ClusterOptions, CommandError, ScratchCluster, ScratchDir, primary, run_json, wait_for};
+use super::report::{DrillReport, RecoveryStep, StepEnd, restore_ends, steps};
+use super::scratch::{
+    ClusterOptions, CommandError, NodeAnswer, ScratchCluster, ScratchDir, primary, run_json, wait_for,
+};
 use super::{ProgressCallback, Verdict};
 
 /// Maximum wait for the first read, and for each call after it.
@@ -173,7 +175,7 @@ async fn is_fault_of(repository: &Repository, error: &anyhow::Error) -> bool {
 /// Tells the cluster the result, if the repository has its backups.
 async fn record(options: &RestoreDrillOptions, repository: &Repository, result: &mut RestoreReport) -> Option<()> {
     let client = options.cluster.as_ref()?;
-    let (addr, status) = primary(client).await?;
+    let NodeAnswer { addr, status } = primary(client).await?;
     let is_first = status
         .archive
         .is_some_and(|own| RepositoryLocation::of(&own.address) == RepositoryLocation::of(repository.address()));
@@ -187,13 +189,16 @@ async fn record(options: &RestoreDrillOptions, repository: &Repository, result: 
         rto_ms: result.rto.measured_s.map(ms),
         only_listed: result.is_only_listed,
     };
-    client.record_drill(is_own.then_some(&addr)?, &drill).await.ok()
+    if !is_own {
+        return None;
+    }
+    client.record_drill(&addr, &drill).await.ok()
 }
 
 /// Asks the running cluster for the commit timestamp of the first write that a restore lacks. The inner result is `None` if there is no
 /// such write. The outer one is `None` if no primary of that cluster and timeline says so.
 async fn first_lacking_us(client: &Client, restored: &RestoreOutput) -> Option<Option<u64>> {
-    let (_, status) = primary(client).await?;
+    let status = primary(client).await?.status;
     let is_same = (&status.cluster_id, &status.timeline) == (&restored.plan.cluster, &restored.plan.timeline);
     if !is_same || status.commit_lsn < restored.lsn || status.archive.as_ref().is_some_and(|archive| archive.diverged) {
         return None;
@@ -205,7 +210,8 @@ async fn first_lacking_us(client: &Client, restored: &RestoreOutput) -> Option<O
         return Some(exposed_us);
     }
     let first = async { client.watch(restored.lsn + 1, "", status.commit_lsn).await?.next().await };
-    Some(tokio::time::timeout(CALL_TIMEOUT, first).await.ok()?.ok()?.map(|write| write.commit_ts_us).or(exposed_us))
+    let Ok(Ok(first)) = tokio::time::timeout(CALL_TIMEOUT, first).await else { return None };
+    Some(first.map(|write| write.commit_ts_us).or(exposed_us))
 }
 
 async fn measure(
@@ -214,7 +220,7 @@ async fn measure(
     result: &mut RestoreReport,
     progress: ProgressCallback<'_>,
 ) -> anyhow::Result<()> {
-    let (node_certificate, tls) = create_certificates(scratch).await?;
+    let Certificates { node: node_certificate, administrator: tls } = create_certificates(scratch).await?;
     let clock = Clock::start();
     let step = |text: &str| {
         let at_s = clock.us() as f64 / 1e6;
@@ -250,8 +256,8 @@ async fn measure(
     result.rto.measured_s = step("the node accepts writes; reading all keys");
     client.delete(canary).await.context("the restored node rejects writes")?;
     let mut ends = restore_ends(0.0, result.restored_s.unwrap_or(0.0), |phase| output.phases.get(phase).copied());
-    ends.extend(result.first_read_s.map(|end| ("start the node", end)));
-    result.steps = steps(&ends, ("first write", result.rto.measured_s));
+    ends.extend(result.first_read_s.map(|at_s| StepEnd { name: "start the node", at_s }));
+    result.steps = steps(&ends, "first write", result.rto.measured_s);
     result.keys = Some(count_keys(&client).await.context("cannot read the restored keys")?);
     result.all_read_s = step("all keys are read");
     // This comes last, so that a cluster that does not answer adds to no time.
@@ -267,16 +273,21 @@ async fn measure(
     Ok(())
 }
 
-/// Creates a CA that only this drill has, because other users of the machine can reach all ports of its node. Returns the path of the
-/// node's certificate, and the identity of an administrator.
-async fn create_certificates(scratch: &ScratchDir) -> anyhow::Result<(String, Tls)> {
+struct Certificates {
+    /// The path of the certificate of the node.
+    node: String,
+    administrator: Tls,
+}
+
+/// Creates a CA that only this drill has, because other users of the machine can reach all ports of its node.
+async fn create_certificates(scratch: &ScratchDir) -> anyhow::Result<Certificates> {
     let dir = scratch.join("certs");
     let dir_text = text(&dir)?;
     for command in [&["create-ca"][..], &["create-node", "node"], &["create-client", "drill", "--admin"]] {
         run_json(&[&["cert"], command, &["--dir", &dir_text]].concat()).await?;
     }
     let administrator = Tls::from_files(dir.join("ca.crt"), dir.join("drill.crt"), dir.join("drill.key"))?;
-    Ok((text(&dir.join("node.crt"))?, administrator))
+    Ok(Certificates { node: text(&dir.join("node.crt"))?, administrator })
 }
 
 fn text(path: &Path) -> anyhow::Result<String> {
@@ -290,7 +301,7 @@ async fn restore(options: &RestoreDrillOptions, data: &Path) -> anyhow::Result<R
     args.extend(["--repository", &options.repository]);
     args.extend(key_file.iter().flat_map(|file| ["--key-file", file]));
     args.extend(options.timeline.iter().flat_map(|id| ["--timeline", id]));
-    Ok(serde_json::from_value(run_json(&args).await?.0)?)
+    Ok(serde_json::from_value(run_json(&args).await?.printed)?)
 }
 
 /// Notes what the restore has printed. It has listed the repository at `listed_s`, in seconds since the Unix epoch.

@@ -9,6 +9,7 @@ use mainstay_replication::policy::MaxLag;
 
 use super::fault::Sabotage;
 use super::report::{self, DrillReport};
+use super::scenario::modes::RunMode;
 use super::store::ScratchStore;
 use super::{Scenario, Selection, Verdict, linked, scenario, strategies};
 
@@ -88,11 +89,11 @@ async fn run_each(
         }
         let modes = match scenario {
             Scenario::Modes => scenario::modes::compared(options.max_lag),
-            Scenario::TwoSites => vec![("sync", None)],
-            _ => options.mode.iter().map(|mode| (mode.as_str(), options.max_lag)).collect(),
+            Scenario::TwoSites => vec![RunMode { mode: "sync", max_lag: None }],
+            _ => options.mode.iter().map(|mode| RunMode { mode, max_lag: options.max_lag }).collect(),
         };
         let nodes = if scenario == Scenario::TwoSites { scenario::two_sites::NODES } else { options.nodes };
-        for (mode, max_lag) in modes {
+        for RunMode { mode, max_lag } in modes {
             let options = DrillOptions { max_lag, nodes, ..options.clone() };
             let runs_of_this = if scenario.keeps_cluster() { 1 } else { options.repeat };
             runs.extend(

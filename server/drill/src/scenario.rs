@@ -28,13 +28,15 @@ use mainstay_status::format::plural::{counted, counted_as};
 use serde_json::Value;
 
 use super::checker::{FoundKeys, FoundValue};
-use super::fault::{Sabotage, archive_size, lose_acked};
+use super::fault::{ArchiveSize, Sabotage, archive_size, lose_acked};
 use super::ledger::{Ledger, LedgerEntry};
 use super::measure::{Clock, first_write, longest_gap, rate, sustained};
 use super::report::{
-    CopyCounts, Event, FaultRecovery, ModeCosts, PointInTimeRestore, RecoveryTimes, RunReport, restore_ends,
+    CopyCounts, Event, FaultRecovery, ModeCosts, PointInTimeRestore, RecoveryTimes, RunReport, StepEnd, restore_ends,
 };
-use super::scratch::{ClusterOptions, POLL_EVERY, ScratchCluster, ScratchDir, ScratchNode, wait_for};
+use super::scratch::{
+    ClusterOptions, CommandOutput, NodeAnswer, POLL_EVERY, ScratchCluster, ScratchDir, ScratchNode, wait_for,
+};
 use super::store::ScratchStore;
 use super::workload::{RunningLoad, Workload, connect, preload_key};
 use super::{DrillOptions, ProgressCallback, Scenario};
@@ -46,14 +48,26 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The load is never lowered below this many writes per second.
 const RATE_MIN: u32 = 20;
 
+/// The repository of a run in the user's store.
+struct StoredRepository<'a> {
+    store: &'a ScratchStore,
+    name: String,
+}
+
+/// A running cluster that has the data set, and a client of it.
+struct StartedCluster {
+    cluster: ScratchCluster,
+    client: Client,
+}
+
 struct ScenarioRun<'a> {
     options: &'a DrillOptions,
     scenario: Scenario,
     mode: String,
     scratch: ScratchDir,
     repository: String,
-    /// The user's store and the name of the repository in it, if the run uses that store.
-    in_store: Option<(&'a ScratchStore, String)>,
+    /// Set if the run uses the user's store.
+    in_store: Option<StoredRepository<'a>>,
     clock: Clock,
     work: Arc<Workload>,
     progress: ProgressCallback<'a>,
@@ -144,7 +158,10 @@ pub(super) async fn run_once(
         Err(e) => return Err(e.context(format!("drill {} {mode} failed before the fault", scenario.as_str()))),
     };
     let archive_size = match &run.in_store {
-        Some((store, name)) => store.prefix.log_size(name).await.unwrap_or_default(),
+        Some(StoredRepository { store, name }) => {
+            let (objects, bytes) = store.prefix.log_size(name).await.unwrap_or_default();
+            ArchiveSize { objects, bytes }
+        }
         None => archive_size(&run.scratch.bucket()),
     };
     run.evaluate(seed, &read_back, archive_size)
@@ -164,14 +181,15 @@ impl<'a> ScenarioRun<'a> {
         let ledger = Ledger::create(&scratch.join("ledger"))?;
         let clock = Clock::start();
         let store = options.scratch_repository.as_deref().filter(|_| ScratchStore::SCENARIOS.contains(&scenario));
-        let in_store = store.map(|store| (store, store.next_name()));
+        let in_store = store.map(|store| StoredRepository { store, name: store.next_name() });
         Ok(Self {
             options,
             scenario,
             mode: mode.to_owned(),
-            repository: in_store
-                .as_ref()
-                .map_or_else(|| scratch.repository(), |(store, name)| Ok(store.prefix.repository(name)))?,
+            repository: in_store.as_ref().map_or_else(
+                || scratch.repository(),
+                |StoredRepository { store, name }| Ok(store.prefix.repository(name)),
+            )?,
             in_store,
             scratch,
             clock,
@@ -235,7 +253,7 @@ impl ScenarioRun<'_> {
 
     /// Notes that a step of the recovery has ended.
     fn end_step(&mut self, name: &'static str, at_us: u64) {
-        self.rto.step_ends.push((name, self.since_fault(at_us)));
+        self.rto.step_ends.push(StepEnd { name, at_s: self.since_fault(at_us) });
     }
 
     /// Notes when another node was found to be the primary.
@@ -246,10 +264,10 @@ impl ScenarioRun<'_> {
 
     /// Notes the first write as a step, when it is known. Service can only be sustained after it.
     fn end_first_write(&mut self) {
-        let end = self.rto.first_write_s.filter(|_| self.rto.sustained_s.is_some());
+        let Some(at_s) = self.rto.first_write_s.filter(|_| self.rto.sustained_s.is_some()) else { return };
         // The drill may have noticed an earlier step only after a client had profited from it.
-        self.rto.step_ends.iter_mut().for_each(|(_, at)| *at = at.min(end.unwrap_or(*at)));
-        self.rto.step_ends.extend(end.map(|end| ("first write", end)));
+        self.rto.step_ends.iter_mut().for_each(|end| end.at_s = end.at_s.min(at_s));
+        self.rto.step_ends.push(StepEnd { name: "first write", at_s });
     }
 
     fn note(&mut self, text: String) {
@@ -323,10 +341,10 @@ impl ScenarioRun<'_> {
     }
 
     /// Starts a cluster, and loads the data set.
-    async fn create_cluster(&mut self) -> anyhow::Result<(ScratchCluster, Client)> {
+    async fn create_cluster(&mut self) -> anyhow::Result<StartedCluster> {
         let mut cluster = ScratchCluster::new(&self.scratch, &self.cluster_options("node"), None)?;
         let client = self.start_and_preload(&mut cluster).await?;
-        Ok((cluster, client))
+        Ok(StartedCluster { cluster, client })
     }
 
     /// Starts a cluster that the scenario has prepared, and loads the data set.
@@ -381,20 +399,20 @@ impl ScenarioRun<'_> {
         Ok(load)
     }
 
-    /// Finds the primary before a fault. Returns its address, ID and epoch.
-    async fn find_primary(&mut self, client: &Client) -> anyhow::Result<(String, u64, u64)> {
-        let (addr, status) = wait_for("a primary", STEP_TIMEOUT, || super::scratch::primary(client)).await?;
+    /// Finds the primary before a fault.
+    async fn find_primary(&mut self, client: &Client) -> anyhow::Result<NodeAnswer> {
+        let primary = wait_for("a primary", STEP_TIMEOUT, || super::scratch::primary(client)).await?;
         if self.faults_us.is_empty() {
-            self.epoch_before = status.epoch;
-            self.archived_before = status.archived_lsn;
+            self.epoch_before = primary.status.epoch;
+            self.archived_before = primary.status.archived_lsn;
         }
-        Ok((addr, status.node_id, status.epoch))
+        Ok(primary)
     }
 
     /// Switches over to a node, unless it is the primary. Returns its epoch.
     async fn make_primary(&mut self, client: &Client, node: u32) -> anyhow::Result<u64> {
         let leads = || async {
-            let (_, status) = super::scratch::primary(client).await?;
+            let status = super::scratch::primary(client).await?.status;
             if status.node_id != u64::from(node) {
                 // The next poll shows whether it has worked.
                 let _ = client.switch_over(node.into()).await;
@@ -474,7 +492,7 @@ impl ScenarioRun<'_> {
         if self.options.sabotage == Some(Sabotage::LoseAcked) {
             lose_acked(client, &preload_key(0)).await?;
         }
-        let (found, lsn) = self.read_back(client).await?;
+        let AllKeys { found, lsn } = self.read_back(client).await?;
         self.compare_replicas(cluster, &found, lsn).await?;
         self.check_processes(cluster);
         Ok(ReadBackData { found, upto: None })
@@ -489,11 +507,11 @@ impl ScenarioRun<'_> {
     }
 
     /// Reads all keys from the primary.
-    async fn read_back(&mut self, client: &Client) -> anyhow::Result<(FoundKeys, u64)> {
+    async fn read_back(&mut self, client: &Client) -> anyhow::Result<AllKeys> {
         let begun = self.mark("reading everything back");
-        let (found, lsn) = read_all(client, ReadOptions::default()).await.context("reading everything back")?;
+        let all = read_all(client, ReadOptions::default()).await.context("reading everything back")?;
         self.rto.phases.insert("verify", (self.clock.us() - begun) as f64 / 1e6);
-        Ok((found, lsn))
+        Ok(all)
     }
 
     /// Checks that every other node has the same data as the primary.
@@ -505,7 +523,7 @@ impl ScenarioRun<'_> {
             let applied =
                 || async { client.status(&node.client).await.ok().filter(|s| s.applied_lsn >= lsn).map(drop) };
             wait_for(&format!("node {} to apply LSN {lsn}", node.id), STEP_TIMEOUT, applied).await?;
-            let (theirs, _) = read_all(&client, stale).await?;
+            let theirs = read_all(&client, stale).await?.found;
             if theirs != *found {
                 agree = false;
                 let differ = found.iter().filter(|(k, v)| theirs.get(*k) != Some(*v)).count();
@@ -541,7 +559,7 @@ impl ScenarioRun<'_> {
         let mut args = vec!["restore", "--repository", &self.repository, "--data", &data_text];
         args.extend(target);
         let begun = self.clock.us();
-        let (printed, warned) = super::scratch::run_json(&args).await?;
+        let CommandOutput { printed, warned } = super::scratch::run_json(&args).await?;
         let total = (self.clock.us() - begun) as f64 / 1e6;
         let number = |name: &str| printed.get(name).and_then(Value::as_u64);
         let landed = number("lsn").context("`mainstay restore` printed no LSN")?;
@@ -586,8 +604,14 @@ impl ScenarioRun<'_> {
     }
 }
 
+/// The result of one scan of all keys.
+pub(super) struct AllKeys {
+    pub(super) found: FoundKeys,
+    lsn: u64,
+}
+
 /// Reads all keys with one scan. Starts again if the scan fails.
-pub(super) async fn read_all(client: &Client, options: ReadOptions) -> anyhow::Result<(FoundKeys, u64)> {
+pub(super) async fn read_all(client: &Client, options: ReadOptions) -> anyhow::Result<AllKeys> {
     let mut last = None;
     for _ in 0..5 {
         match try_read_all(client, options).await {
@@ -599,12 +623,12 @@ pub(super) async fn read_all(client: &Client, options: ReadOptions) -> anyhow::R
     Err(last.map_or_else(|| anyhow::anyhow!("nothing was read"), anyhow::Error::new))
 }
 
-async fn try_read_all(client: &Client, options: ReadOptions) -> mainstay_client::Result<(FoundKeys, u64)> {
+async fn try_read_all(client: &Client, options: ReadOptions) -> mainstay_client::Result<AllKeys> {
     let mut entries = client.scan(Scan::all().read(options)).await?;
     let mut found = FoundKeys::new();
     while let Some(e) = entries.next().await? {
         // Keys of the drill are ASCII. Keep other keys too: they count as phantoms.
         found.insert(String::from_utf8_lossy(&e.key).into_owned(), FoundValue { value: e.value, version: e.version });
     }
-    Ok((found, entries.lsn()))
+    Ok(AllKeys { found, lsn: entries.lsn() })
 }

@@ -148,21 +148,28 @@ fn this_binary_under(other: &[String]) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Runs a subcommand with `-o json`. Returns its output, and whether it ended with warnings.
+/// The output of a subcommand that has succeeded.
+pub(super) struct CommandOutput {
+    pub(super) printed: serde_json::Value,
+    /// Whether the subcommand ended with warnings.
+    pub(super) warned: bool,
+}
+
+/// Runs a subcommand with `-o json`.
 ///
 /// # Errors
 /// Returns the subcommand's error message.
-pub(super) async fn run_json(args: &[&str]) -> anyhow::Result<(serde_json::Value, bool)> {
+pub(super) async fn run_json(args: &[&str]) -> anyhow::Result<CommandOutput> {
     let name = args.iter().take_while(|a| !a.starts_with('-')).copied().collect::<Vec<_>>().join(" ");
     let out = this_binary()?.args(args).args(["-o", "json", "--timeout", "60s"]).output().await;
     let out = out.with_context(|| format!("cannot run `mainstay {name}`"))?;
     let warned = out.status.code() == Some(EXIT_WARNINGS);
     if !out.status.success() && !warned {
-        let (text, names_object) = failure(&String::from_utf8_lossy(&out.stderr));
+        let CommandError { text, names_object } = failure(&String::from_utf8_lossy(&out.stderr));
         bail!(CommandError { text: format!("`mainstay {name}` has failed ({}): {text}", out.status), names_object });
     }
     let printed = serde_json::from_slice(&out.stdout).with_context(|| format!("`mainstay {name}` printed no JSON"))?;
-    Ok((printed, warned))
+    Ok(CommandOutput { printed, warned })
 }
 
 #[derive(Debug)]
@@ -178,13 +185,14 @@ impl std::fmt::Display for CommandError {
     }
 }
 
-/// Returns the error that a subcommand has printed as JSON, with its causes and its advice, and whether it names an object.
-fn failure(stderr: &str) -> (String, bool) {
+/// Returns the error that a subcommand has printed as JSON, with its causes and its advice.
+fn failure(stderr: &str) -> CommandError {
     let printed = stderr.lines().last().and_then(|line| serde_json::from_str::<serde_json::Value>(line).ok());
-    let Some(printed) = printed else { return (stderr.trim().to_owned(), false) };
+    let Some(printed) = printed else { return CommandError { text: stderr.trim().to_owned(), names_object: false } };
     let causes = printed.get("because").and_then(|causes| causes.as_array()).into_iter().flatten();
     let parts = printed.get("error").into_iter().chain(causes).chain(printed.get("next"));
-    (parts.filter_map(|part| part.as_str()).collect::<Vec<_>>().join("; "), printed.get("object").is_some())
+    let text = parts.filter_map(|part| part.as_str()).collect::<Vec<_>>().join("; ");
+    CommandError { text, names_object: printed.get("object").is_some() }
 }
 
 #[derive(Clone, Debug)]
@@ -413,17 +421,28 @@ pub(super) async fn wait_for_full_recovery(
     timeout: Duration,
 ) -> anyhow::Result<()> {
     let peers = usize::try_from(nodes)?.saturating_sub(1);
-    let (_, begin) = wait_for("a primary", timeout, || primary(client)).await?;
+    let begin = wait_for("a primary", timeout, || primary(client)).await?.status;
     // The load continues meanwhile, so the nodes only have to reach the LSN from the start of the wait.
     let goal = begin.commit_lsn;
-    let full = || async { primary(client).await.filter(|(_, s)| is_full(s, peers, archived, goal)).map(drop) };
+    let full =
+        || async { primary(client).await.filter(|found| is_full(&found.status, peers, archived, goal)).map(drop) };
     wait_for("all nodes (and the archive) to catch up", timeout, full).await
 }
 
+/// A node that has answered, with its status.
+pub(super) struct NodeAnswer {
+    pub(super) addr: String,
+    pub(super) status: StatusResponse,
+}
+
 /// Returns the reachable primary with the highest epoch.
-pub(super) async fn primary(client: &Client) -> Option<(String, StatusResponse)> {
-    let answers = client.status_all().await.into_iter().filter_map(|(e, s)| Some((e, s.ok()?)));
-    answers.filter(|(_, s)| s.role() == Role::Primary).max_by_key(|(_, s)| s.epoch)
+pub(super) async fn primary(client: &Client) -> Option<NodeAnswer> {
+    let answers = client
+        .status_all()
+        .await
+        .into_iter()
+        .filter_map(|(addr, answer)| answer.ok().map(|status| NodeAnswer { addr, status }));
+    answers.filter(|node| node.status.role() == Role::Primary).max_by_key(|node| node.status.epoch)
 }
 
 fn is_full(s: &StatusResponse, peers: usize, archived: bool, goal: u64) -> bool {

@@ -82,17 +82,26 @@ pub fn in_namespace_of(pid: u32, path: &Path) -> PathBuf {
     format!("/proc/{pid}/root{}", path.display()).into()
 }
 
-/// The time that all processors have spent since the machine started: in total, and idle.
+/// The time that all processors have spent since the machine started.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CpuTicks(pub(super) u64, pub(super) u64);
+pub(super) struct CpuTicks {
+    pub(super) total: u64,
+    pub(super) idle: u64,
+}
 
 impl CpuTicks {
+    /// Returns the share of the time since an earlier reading in which the processors were idle.
+    pub(super) fn idle_since(self, earlier: Self) -> f64 {
+        self.idle.saturating_sub(earlier.idle) as f64 / self.total.saturating_sub(earlier.total).max(1) as f64
+    }
+
     /// Returns `None` unless this is Linux.
     pub(super) fn now() -> Option<Self> {
         let text = String::from_utf8(std::fs::read("/proc/stat").ok()?).ok()?;
         let ticks: Vec<u64> = text.lines().next()?.split_whitespace().filter_map(|n| n.parse().ok()).take(8).collect();
         // A processor that waits for the disk is free, too.
-        Some(Self(ticks.iter().sum(), ticks.get(3..5)?.iter().sum()))
+        let idle = ticks.get(3..5)?.iter().sum();
+        Some(Self { total: ticks.iter().sum(), idle })
     }
 }
 

@@ -100,8 +100,17 @@ pub(super) struct RunMeasurements {
     pub(super) skipped: Vec<String>,
 }
 
+/// A verdict with its reasons.
+#[derive(Debug)]
+pub struct Judgment {
+    /// The verdict.
+    pub verdict: Verdict,
+    /// Why the run has not passed.
+    pub reasons: Vec<String>,
+}
+
 /// Returns the verdict and its reasons. A pass has no reasons.
-pub(super) fn evaluate(objectives: &Objectives, facts: &RunMeasurements) -> (Verdict, Vec<String>) {
+pub(super) fn evaluate(objectives: &Objectives, facts: &RunMeasurements) -> Judgment {
     let Counts { phantom, torn, wrong, resurrected, .. } = facts.counts;
     let mut fail = facts.broken.clone();
     let mut must = |holds: bool, why: String| {
@@ -148,7 +157,7 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &RunMeasurements) -> (Ver
     let why = facts.outage_s.map_or_else(|| "service did not come back in time".to_owned(), late);
     must(objectives.meets_rto(facts.outage_s), why);
     if !fail.is_empty() {
-        return (Verdict::Fail, fail);
+        return Judgment { verdict: Verdict::Fail, reasons: fail };
     }
     let mut partial = facts.skipped.clone();
     if facts.acked_before_fault == 0 {
@@ -160,7 +169,8 @@ pub(super) fn evaluate(objectives: &Objectives, facts: &RunMeasurements) -> (Ver
         partial.push(why.to_owned());
     }
     partial.extend(objectives.rpo_doubts(rpo, facts.writes_at_risk, facts.worst_lag_s));
-    if partial.is_empty() { (Verdict::Pass, partial) } else { (Verdict::Partial, partial) }
+    let verdict = if partial.is_empty() { Verdict::Pass } else { Verdict::Partial };
+    Judgment { verdict, reasons: partial }
 }
 
 #[cfg(test)]
@@ -179,7 +189,8 @@ mod tests {
     fn verdict(allowed_loss: AllowedLoss, change: impl Fn(&mut RunMeasurements)) -> Verdict {
         let mut facts = good();
         change(&mut facts);
-        let (verdict, reasons) = evaluate(&Objectives { allowed_loss, rpo_seconds: 5.0, rto_seconds: 60.0 }, &facts);
+        let Judgment { verdict, reasons } =
+            evaluate(&Objectives { allowed_loss, rpo_seconds: 5.0, rto_seconds: 60.0 }, &facts);
         assert_eq!(reasons.is_empty(), verdict == Verdict::Pass, "{reasons:?}");
         verdict
     }
@@ -220,7 +231,7 @@ mod tests {
                 &objectives,
                 &RunMeasurements { rpo: MeasuredLoss { writes, ..MeasuredLoss::default() }, ..good() },
             )
-            .0
+            .verdict
         };
         assert_eq!([0, 1].map(losing), [Verdict::Pass, Verdict::Fail]);
     }

@@ -113,6 +113,28 @@ pub(super) struct Prefixes {
     pub(super) records: String,
 }
 
+/// The result of [`Workload::compare_so_far`].
+#[derive(Debug)]
+pub struct InterimCheck {
+    /// How the data differs from the ledger.
+    pub compared: CheckResult,
+    /// Number of acknowledged writes.
+    pub acked: u64,
+}
+
+/// A write for the cluster, and the same changes as the ledger records them.
+pub(super) struct BuiltWrite {
+    write: Write,
+    pub(super) changes: Vec<KeyChange>,
+}
+
+/// The reply to a write that is in the ledger.
+struct RecordedReply {
+    result: mainstay_client::Result<Written>,
+    /// The time spent on the ledger.
+    ledger_us: u64,
+}
+
 /// State shared by all clients of a drill.
 #[derive(Debug)]
 pub struct Workload {
@@ -186,15 +208,14 @@ impl Workload {
     }
 
     /// Compares a cluster with the ledger while the load may continue. Keys that the ledger does not name are ignored.
-    /// Also returns the number of acknowledged writes.
     ///
     /// # Errors
     /// Fails if the cluster or the ledger cannot be read.
-    pub async fn compare_so_far(&self, client: &Client) -> anyhow::Result<(CheckResult, u64)> {
+    pub async fn compare_so_far(&self, client: &Client) -> anyhow::Result<InterimCheck> {
         self.check()?;
         let begun_us = self.clock.us();
         let reads = self.reads();
-        let (mut found, _) = read_all(client, ReadOptions::default()).await.context("cannot read the data")?;
+        let mut found = read_all(client, ReadOptions::default()).await.context("cannot read the data")?.found;
         let path = self.ledger.path().to_owned();
         let comparing = spawn_blocking(move || {
             let mut attempts = ledger::read_so_far(&path)?.attempts;
@@ -205,7 +226,8 @@ impl Workload {
             let keys: HashSet<&str> = attempts.iter().flat_map(|a| &a.changes).filter_map(key_of).collect();
             found.retain(|key, _| keys.contains(key.as_str()));
             let acked = attempts.iter().filter(|a| a.acked().is_some()).count() as u64;
-            Ok((compare(&attempts, &reads, &found, ExpectedState::default()), acked))
+            let compared = compare(&attempts, &reads, &found, ExpectedState::default());
+            Ok(InterimCheck { compared, acked })
         });
         comparing.await?
     }
@@ -240,15 +262,15 @@ impl Workload {
         self.next_id.fetch_add(1, Relaxed)
     }
 
-    /// Records and sends a write, then records the reply. Returns the reply, and the time spent on the ledger.
+    /// Records and sends a write, then records the reply.
     async fn attempt(
         &self,
         client: &Client,
         number: u32,
         id: u64,
         plan: &[PlannedChange],
-    ) -> anyhow::Result<(mainstay_client::Result<Written>, u64)> {
-        let (write, changes) = self.build(id, plan);
+    ) -> anyhow::Result<RecordedReply> {
+        let BuiltWrite { write, changes } = self.build(id, plan);
         let begun_us = self.clock.us();
         let is_skipped = self.skip_ledger.load(Relaxed) && id.is_multiple_of(SKIP_EVERY);
         if !is_skipped {
@@ -265,10 +287,11 @@ impl Workload {
         if !is_skipped {
             self.ledger.record(&LedgerEntry::Outcome { id, at_us, outcome }).await?;
         }
-        Ok((result, (sent_us - begun_us) + (self.clock.us() - at_us)))
+        let ledger_us = (sent_us - begun_us) + (self.clock.us() - at_us);
+        Ok(RecordedReply { result, ledger_us })
     }
 
-    pub(super) fn build(&self, id: u64, plan: &[PlannedChange]) -> (Write, Vec<KeyChange>) {
+    pub(super) fn build(&self, id: u64, plan: &[PlannedChange]) -> BuiltWrite {
         let mut write = Write::new();
         let mut changes = Vec::new();
         for one in plan.iter().cloned() {
@@ -294,7 +317,7 @@ impl Workload {
         }
         let receipt = receipt_key(id);
         changes.push(KeyChange::put(&receipt, b""));
-        (write.put(self.full(&receipt), ""), changes)
+        BuiltWrite { write: write.put(self.full(&receipt), ""), changes }
     }
 
     /// Loads the data set.
@@ -306,7 +329,7 @@ impl Workload {
         while from < self.records {
             let to = (from + PRELOAD_BATCH).min(self.records);
             let plan: Vec<PlannedChange> = (from..to).map(|n| PlannedChange::Put(preload_key(n))).collect();
-            let (written, _) = self.attempt(client, 0, self.id(), &plan).await?;
+            let written = self.attempt(client, 0, self.id(), &plan).await?.result;
             written.context("the cluster rejects the data set; see the nodes' logs")?;
             from = to;
         }
@@ -318,7 +341,7 @@ impl Workload {
     /// # Errors
     /// Fails if the ledger cannot be written.
     pub(super) async fn once(&self, client: &Client, plan: &[PlannedChange]) -> anyhow::Result<Option<Written>> {
-        Ok(self.attempt(client, 0, self.id(), plan).await?.0.ok())
+        Ok(self.attempt(client, 0, self.id(), plan).await?.result.ok())
     }
 
     /// Chooses the changes of a write: new keys, hot keys, batches, or a delete of an older key.
@@ -362,8 +385,8 @@ impl Workload {
         let plan = self.plan(id);
         let sent_us = self.clock.us();
         match self.attempt(client, number, id, &plan).await {
-            Ok((written, ledger_us)) => {
-                let epoch = written.ok().map(|w| w.epoch);
+            Ok(RecordedReply { result, ledger_us }) => {
+                let epoch = result.ok().map(|w| w.epoch);
                 if epoch.is_some() {
                     self.acknowledged(id, &plan);
                 }

@@ -7,7 +7,7 @@ use clap::Args;
 use mainstay_drill::live::judge;
 use mainstay_drill::live::rounds::{LoadOptions, LoadResult, RoundRunner};
 use mainstay_drill::live::tally::{Interruption, Interruptions, Latency, Measurements};
-use mainstay_drill::{ProgressCallback, Verdict};
+use mainstay_drill::{Judgment, ProgressCallback, Verdict};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::time;
 use serde::Serialize;
@@ -93,7 +93,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: BenchArgs) -> anyhow::Result<
     let Some((ended, is_interrupted)) = interruptible(&stop, work).await else { return Ok(Exit::Interrupted) };
     drop(spinner);
     let LoadResult { measured, failed, unchecked } = ended?;
-    let (verdict, reasons) = judge(failed, unchecked);
+    let Judgment { verdict, reasons } = judge(failed, unchecked);
     let report = Report { verdict, reasons, measured };
     let text = || format!("{}\n{}", measured_text(&report.measured), verdict_text(verdict, &report.reasons));
     output::print(global.output, &report, text)?;

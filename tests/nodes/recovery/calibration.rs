@@ -7,7 +7,7 @@ use std::time::Duration;
 use mainstay_client::Client;
 use mainstay_drill::ledger::Ledger;
 use mainstay_drill::measure::{Clock, outage_s, sustained};
-use mainstay_drill::workload::{RunningLoad, Workload};
+use mainstay_drill::workload::{InterimCheck, RunningLoad, Workload};
 
 use crate::support::{BINARY, PATIENCE, Scratch, Signal, TestNode, json, until};
 
@@ -46,7 +46,7 @@ async fn a_directory_from_400_writes_ago_has_lost_exactly_those() {
 
     let client = start(&mut node);
     for writes in [800, 1200] {
-        let (compared, acked) = work.compare_so_far(&client).await.unwrap();
+        let InterimCheck { compared, acked } = work.compare_so_far(&client).await.unwrap();
         assert_eq!((acked, compared.counts.lost), (writes, 400));
         assert_eq!(compared.lost, (401..=800).collect());
         write_400(&client).await;
@@ -75,7 +75,7 @@ async fn a_pause_of_three_seconds_is_an_outage_of_at_least_that() {
     load.stop().await;
     let outage = outage_s(&work.samples(), fault_us, (back_us - fault_us) as f64 / 1e6);
     assert!(outage >= PAUSE.as_secs_f64(), "{outage}");
-    assert_eq!(work.compare_so_far(&client).await.unwrap().0.counts.lost, 0);
+    assert_eq!(work.compare_so_far(&client).await.unwrap().compared.counts.lost, 0);
 }
 
 #[test]

@@ -24,7 +24,7 @@ impl Script {
         let write = |id| {
             let plan = work.plan(id);
             work.acknowledged(id, &plan);
-            let (_, changes) = work.build(id, &plan);
+            let changes = work.build(id, &plan).changes;
             let value = |change: &KeyChange| match change {
                 KeyChange::Put { key, bytes: 1.., .. } => content(SEED, id, key),
                 _ => Vec::new(),

@@ -49,7 +49,7 @@ fn execute(found: &mut FoundKeys, a: &Attempt, lsn: u64) {
 /// Returns the data after these writes. One that was not acknowledged gets its ID as its LSN.
 fn after<'a>(attempts: impl IntoIterator<Item = &'a Attempt>) -> FoundKeys {
     let mut found = FoundKeys::new();
-    attempts.into_iter().for_each(|a| execute(&mut found, a, a.acked().map_or(a.id, |(_, lsn)| lsn)));
+    attempts.into_iter().for_each(|a| execute(&mut found, a, a.acked().map_or(a.id, |at| at.lsn)));
     found
 }
 

@@ -133,7 +133,7 @@ async fn run_once(
     tokio::time::sleep(options.duration / 4).await;
     let mut backup = None;
     if fault == Fault::Restore {
-        let (printed, _) = run_json(&["backup", "create", "--endpoints", &eu.join(",")]).await?;
+        let printed = run_json(&["backup", "create", "--endpoints", &eu.join(",")]).await?.printed;
         backup = Some(printed["lsn"].as_u64().context("`mainstay backup create` printed no LSN")?);
         run.mark("eu has a base backup");
     }
@@ -217,7 +217,7 @@ impl<'a> LinkedRun<'a> {
         }
         let ask = || async {
             self.network.cut((fault == Fault::Cut).then_some(CUT));
-            let (addr, _) = primary(eu).await?;
+            let addr = primary(eu).await?.addr;
             // What is on its way at the moment of the status does not arrive.
             self.network.cut(Some(CUT));
             let asked_us = self.clock.us();
@@ -356,13 +356,17 @@ fn must_survive(attempt: &Attempt, lost: &BTreeSet<u64>) -> bool {
 }
 
 /// Returns the keys and values in a cluster's list of conflicts.
-async fn conflicts(client: &Client) -> anyhow::Result<BTreeSet<(String, String)>> {
+async fn conflicts(client: &Client) -> anyhow::Result<BTreeSet<writes::LostValue>> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut all = BTreeSet::new();
     let mut from = Vec::new();
     loop {
         let page = client.conflicts(b"", &from).await?;
-        all.extend(page.conflicts.iter().map(|conflict| (text(&conflict.key), text(&conflict.lost))));
+        all.extend(
+            page.conflicts
+                .iter()
+                .map(|conflict| writes::LostValue { key: text(&conflict.key), value: text(&conflict.lost) }),
+        );
         if page.next.is_empty() {
             return Ok(all);
         }

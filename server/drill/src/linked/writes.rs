@@ -153,9 +153,15 @@ pub(super) async fn read(client: &Client) -> mainstay_client::Result<ClusterCont
     Ok(data)
 }
 
-/// Compares the data with what its receipts demand. `listed` has the keys and values in the list of conflicts. Returns the
-/// differences.
-pub(super) fn check(attempts: &[Attempt], data: &ClusterContents, listed: &BTreeSet<(String, String)>) -> Vec<String> {
+/// A value that has lost in a conflict.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LostValue {
+    pub(super) key: String,
+    pub(super) value: String,
+}
+
+/// Compares the data with what its receipts demand. `listed` is the list of conflicts. Returns the differences.
+pub(super) fn check(attempts: &[Attempt], data: &ClusterContents, listed: &BTreeSet<LostValue>) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut expected = ClusterContents::new();
     let mut increments = 0;
@@ -174,7 +180,7 @@ pub(super) fn check(attempts: &[Attempt], data: &ClusterContents, listed: &BTree
                 let key = format!("both/{n}");
                 if data.get(&key) == Some(&value) || !data.contains_key(&key) {
                     expected.insert(key, value);
-                } else if !listed.contains(&(key.clone(), value)) {
+                } else if !listed.contains(&LostValue { key: key.clone(), value }) {
                     wrong.push(format!("a value of {key} has lost, but is not in the list of conflicts"));
                 }
             }
@@ -199,7 +205,7 @@ mod tests {
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
         let mut good: ClusterContents = (0..7).map(|id| (receipt(id), String::new())).collect();
         good.extend([pair("own/0", "0"), pair("count", "2"), pair("both/0", "5")]);
-        let listed = BTreeSet::from([pair("both/0", "6")]);
+        let listed = BTreeSet::from([LostValue { key: "both/0".into(), value: "6".into() }]);
         assert_eq!(check(&attempts, &good, &listed), [""; 0]);
         assert_eq!(check(&attempts, &good, &BTreeSet::new()).len(), 1, "a value was lost silently");
         for (key, value) in [pair("own/1", "1"), pair("count", "1"), pair("both/0", "9"), pair("other", "")] {

@@ -24,6 +24,7 @@ use super::health::{self, HealthyCluster, POLL_INTERVAL};
 use super::judge;
 use super::rounds::{LoadResult, RoundRunner};
 use super::tally::Measurements;
+use crate::Judgment;
 use crate::{ProgressCallback, Verdict};
 
 /// A node that takes this long to answer has been hit by the fault.
@@ -139,6 +140,13 @@ enum HaltReason {
     Unchecked(String),
 }
 
+/// A kind of fault, and what it has done so far.
+struct FaultKind<'a> {
+    /// `None` for the switchover.
+    command: Option<&'a CommandTemplate>,
+    summary: FaultSummary,
+}
+
 pub struct ChaosRun<'a> {
     options: &'a ChaosOptions,
     client: &'a Client,
@@ -147,8 +155,7 @@ pub struct ChaosRun<'a> {
     /// Directory for the output of commands.
     dir: PathBuf,
     random: SeededRng,
-    /// The kinds of faults. `None` is the switchover.
-    kinds: Vec<(Option<&'a CommandTemplate>, FaultSummary)>,
+    kinds: Vec<FaultKind<'a>>,
     faults: VecDeque<FaultReport>,
     halts: Vec<HaltReason>,
 }
@@ -165,7 +172,7 @@ impl<'a> ChaosRun<'a> {
         let switchover = can_switch_over(primary).then_some(None);
         let kind = |command: Option<&'a CommandTemplate>| {
             let fault = command.map_or_else(|| "switchover".to_owned(), CommandTemplate::to_string);
-            (command, FaultSummary { fault, ..FaultSummary::default() })
+            FaultKind { command, summary: FaultSummary { fault, ..FaultSummary::default() } }
         };
         let kinds = switchover.into_iter().chain(options.faults.iter().map(Some)).map(kind).collect();
         let random = SeededRng::new(options.seed);
@@ -194,7 +201,7 @@ impl<'a> ChaosRun<'a> {
                 let Some(mut fault) = rounds.during(self.inject_next(kind, begun)).await else { return };
                 rounds.check().await;
                 fault.longest_gap_s = rounds.take_longest_gap_s();
-                fault.lost = rounds.lost().saturating_sub(self.kinds.iter().map(|(_, k)| k.lost).sum());
+                fault.lost = rounds.lost().saturating_sub(self.kinds.iter().map(|kind| kind.summary.lost).sum());
                 self.record(kind, fault);
                 if !self.halts.is_empty() {
                     return;
@@ -214,7 +221,10 @@ impl<'a> ChaosRun<'a> {
         if self.stop.is_cancelled() || self.options.time.is_some_and(|time| begun.elapsed() >= time) {
             return None;
         }
-        let (command, name, times) = self.kinds.get(kind).map(|(command, k)| (*command, k.fault.clone(), k.times))?;
+        let kind = self.kinds.get(kind)?;
+        let command = kind.command;
+        let name = kind.summary.fault.clone();
+        let times = kind.summary.times;
         let primary = before.primary.node_id;
         let members = &before.primary.members;
         let victims = if command.is_some() { self.victims(&before, times.is_multiple_of(2)) } else { Vec::new() };
@@ -336,7 +346,7 @@ impl<'a> ChaosRun<'a> {
         let effect = if had_effect { "" } else { "no effect was seen; " };
         let back = reprotected_s.map_or_else(|| "not recovered".to_owned(), |s| format!("re-protected after {s:.2} s"));
         (self.progress)(format!("  {effect}writes paused for {longest_gap_s:.2} s, {back}, {lost} lost"));
-        if let Some((_, sum)) = self.kinds.get_mut(kind) {
+        if let Some(FaultKind { summary: sum, .. }) = self.kinds.get_mut(kind) {
             sum.times += 1;
             sum.on_primary += u64::from(fault.hit_primary);
             sum.had_effect += u64::from(had_effect);
@@ -363,12 +373,12 @@ impl<'a> ChaosRun<'a> {
         if gap_s > objective_s {
             failed.push(format!("no write was acknowledged for {gap_s:.2} s, objective {objective_s} s"));
         }
-        let summary: Vec<FaultSummary> = self.kinds.into_iter().map(|(_, kind)| kind).collect();
+        let summary: Vec<FaultSummary> = self.kinds.into_iter().map(|kind| kind.summary).collect();
         for kind in summary.iter().filter(|k| k.had_effect == 0) {
             let why = if kind.times == 0 { "was never injected" } else { "never had a visible effect" };
             unchecked.push(format!("`{}` {why}", kind.fault));
         }
-        let (verdict, reasons) = judge(failed, unchecked);
+        let Judgment { verdict, reasons } = judge(failed, unchecked);
         ChaosReport {
             verdict,
             reasons,

@@ -7,14 +7,14 @@ mod health;
 pub mod rounds;
 pub mod tally;
 
-use super::Verdict;
+use super::{Judgment, Verdict};
 
-/// Returns the verdict and its reasons.
-pub fn judge(failed: Vec<String>, unchecked: Vec<String>) -> (Verdict, Vec<String>) {
+/// Judges a run by what has failed, and by what could not be checked.
+pub fn judge(failed: Vec<String>, unchecked: Vec<String>) -> Judgment {
     let verdict = match (failed.is_empty(), unchecked.is_empty()) {
         (false, _) => Verdict::Fail,
         (true, false) => Verdict::Partial,
         (true, true) => Verdict::Pass,
     };
-    (verdict, [failed, unchecked].concat())
+    Judgment { verdict, reasons: [failed, unchecked].concat() }
 }

@@ -78,6 +78,19 @@ struct Round {
     ends: Instant,
 }
 
+/// A workload, and where it records its writes.
+struct RecordedWorkload {
+    work: Arc<Workload>,
+    written: WrittenKeys,
+}
+
+/// Some keys compared with their ledger.
+struct Comparison {
+    result: CheckResult,
+    /// The replies to the writes that were not acknowledged.
+    failures: Vec<ledger::Reply>,
+}
+
 /// A running load. Call [`RoundRunner::finish`], or its keys stay in the cluster.
 pub struct RoundRunner<'a> {
     options: LoadOptions,
@@ -154,7 +167,7 @@ impl<'a> RoundRunner<'a> {
     }
 
     async fn preload_and_start(&mut self) -> anyhow::Result<()> {
-        let (work, written) = self.workload("records")?;
+        let RecordedWorkload { work, written } = self.workload("records")?;
         work.preload(&self.client).await?;
         self.records = Some(written);
         self.clock = Clock::start();
@@ -178,13 +191,13 @@ impl<'a> RoundRunner<'a> {
         self.tally.lost()
     }
 
-    fn workload(&self, name: &str) -> anyhow::Result<(Arc<Workload>, WrittenKeys)> {
+    fn workload(&self, name: &str) -> anyhow::Result<RecordedWorkload> {
         let prefix = format!("{}{name}/", self.prefix);
         let ledger = self.scratch.join(&format!("ledger-{name}"));
         let prefixes = Prefixes { writes: prefix.clone(), records: format!("{}records/", self.prefix) };
         let LoadOptions { seed, records, .. } = self.options;
         let work = Workload::under(prefixes, self.clock, Ledger::create(&ledger)?, seed, records);
-        Ok((work, WrittenKeys { prefix, ledger, reads: Vec::new() }))
+        Ok(RecordedWorkload { work, written: WrittenKeys { prefix, ledger, reads: Vec::new() } })
     }
 
     fn end_us(&self) -> u64 {
@@ -193,7 +206,7 @@ impl<'a> RoundRunner<'a> {
 
     fn next_round(&mut self) -> anyhow::Result<Round> {
         self.started_rounds += 1;
-        let (work, written) = self.workload(&format!("{:08}", self.started_rounds))?;
+        let RecordedWorkload { work, written } = self.workload(&format!("{:08}", self.started_rounds))?;
         work.end_at(self.end_us());
         let rate = self.options.writes_per_second;
         let load = RunningLoad::with_clients(&work, &self.writers, self.client.clone(), rate);
@@ -271,13 +284,13 @@ impl<'a> RoundRunner<'a> {
         }
         let compared = self.compare(&newest).await?;
         self.unread.pop();
-        if self.running.is_none() || !compared.0.findings.is_empty() {
+        if self.running.is_none() || !compared.result.findings.is_empty() {
             self.retire(&newest, &compared).await;
         } else {
             self.previous = Some(newest);
         }
         if let Some(records) = &self.records {
-            let (compared, _) = self.compare(records).await?;
+            let compared = self.compare(records).await?.result;
             if !compared.findings.is_empty() {
                 self.tally.add_comparison(&records.prefix, &compared);
                 self.records = None;
@@ -287,21 +300,22 @@ impl<'a> RoundRunner<'a> {
         Ok(())
     }
 
-    /// Compares keys with their ledger. Also returns the error codes of the writes that were not acknowledged.
-    async fn compare(&self, written: &WrittenKeys) -> anyhow::Result<(CheckResult, Vec<ledger::Reply>)> {
+    /// Compares keys with their ledger.
+    async fn compare(&self, written: &WrittenKeys) -> anyhow::Result<Comparison> {
         let found = with_retries(|| read(&self.client, &written.prefix)).await.context("cannot read the keys back")?;
         let path = written.ledger.clone();
         let reads = written.reads.clone();
         let comparing = spawn_blocking(move || {
             let attempts = ledger::read(&path)?.attempts;
-            let compared = compare(&attempts, &reads, &found, ExpectedState::default());
-            Ok((compared, attempts.into_iter().filter(|a| a.acked().is_none()).map(|a| a.reply).collect()))
+            let result = compare(&attempts, &reads, &found, ExpectedState::default());
+            let failures = attempts.into_iter().filter(|a| a.acked().is_none()).map(|a| a.reply).collect();
+            Ok(Comparison { result, failures })
         });
         comparing.await?
     }
 
     /// Counts the last comparison of a round, and deletes its keys and its ledger.
-    async fn retire(&mut self, written: &WrittenKeys, (compared, failures): &(CheckResult, Vec<ledger::Reply>)) {
+    async fn retire(&mut self, written: &WrittenKeys, Comparison { result: compared, failures }: &Comparison) {
         self.tally.add_comparison(&written.prefix, compared);
         self.tally.add_failures(failures);
         if !compared.findings.is_empty() && self.evidence < EVIDENCE_MAX {

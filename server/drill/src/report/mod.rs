@@ -165,27 +165,35 @@ pub(crate) struct RecoveryStep {
     pub(crate) seconds: f64,
 }
 
-/// Divides the time until the end of `last` into steps. `earlier` has the name and the end of the other steps, in seconds since the
-/// fault. Those that ended later did not delay the recovery.
-pub(super) fn steps(earlier: &[(&'static str, f64)], last: (&'static str, Option<f64>)) -> Vec<RecoveryStep> {
-    let Some(total) = last.1 else { return Vec::new() };
-    let mut ends: Vec<_> = earlier.iter().copied().filter(|(_, end)| *end < total).collect();
-    ends.sort_by(|a, b| a.1.total_cmp(&b.1));
-    let mut start = 0.0;
-    let step =
-        |(name, end): (&'static str, f64)| RecoveryStep { name, seconds: end - std::mem::replace(&mut start, end) };
-    ends.into_iter().chain([(last.0, total)]).map(step).collect()
+/// The end of a step of a recovery.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StepEnd {
+    pub(super) name: &'static str,
+    /// Seconds since the fault.
+    pub(super) at_s: f64,
+}
+
+/// Divides the time until `total_s` into steps, of which `last` is the last one. The `earlier` steps that ended after it did not delay
+/// the recovery.
+pub(super) fn steps(earlier: &[StepEnd], last: &'static str, total_s: Option<f64>) -> Vec<RecoveryStep> {
+    let Some(total_s) = total_s else { return Vec::new() };
+    let mut ends: Vec<_> = earlier.iter().copied().filter(|end| end.at_s < total_s).collect();
+    ends.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
+    ends.push(StepEnd { name: last, at_s: total_s });
+    let mut start_s = 0.0;
+    let step = |StepEnd { name, at_s }| RecoveryStep { name, seconds: at_s - std::mem::replace(&mut start_s, at_s) };
+    ends.into_iter().map(step).collect()
 }
 
 /// Returns the end of each phase of `mainstay restore`, which ran between two times. `phase` returns the length that it has printed.
-pub(super) fn restore_ends(from_s: f64, to_s: f64, phase: impl Fn(&str) -> Option<f64>) -> Vec<(&'static str, f64)> {
+pub(super) fn restore_ends(from_s: f64, to_s: f64, phase: impl Fn(&str) -> Option<f64>) -> Vec<StepEnd> {
     let mut end = to_s;
     let mut ends = Vec::new();
     for name in ["open", "replay", "fetch", "locate"] {
-        ends.push((name, end));
+        ends.push(StepEnd { name, at_s: end });
         end = (end - phase(name).unwrap_or(0.0)).max(from_s);
     }
-    ends.push(("start the restore", end));
+    ends.push(StepEnd { name: "start the restore", at_s: end });
     ends.reverse();
     ends
 }
@@ -201,9 +209,9 @@ pub(crate) struct RecoveryTimes {
     /// load. Returning nodes must not interrupt service.
     pub(crate) longest_gap_after_s: Option<f64>,
     pub(crate) phases: BTreeMap<&'static str, f64>,
-    /// The name and the end of each step that is over.
+    /// The steps that are over.
     #[serde(skip)]
-    pub(super) step_ends: Vec<(&'static str, f64)>,
+    pub(super) step_ends: Vec<StepEnd>,
     /// Start of the times, if it is not the fault itself.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(crate) basis: &'static str,
@@ -443,9 +451,9 @@ mod tests {
     #[test]
     fn the_steps_are_in_order_and_add_up() {
         let mut ends = restore_ends(1.0, 5.0, |phase| (phase != "replay").then_some(1.0));
-        ends.extend([("verify", 9.0), ("notice", 0.5)]);
+        ends.extend([StepEnd { name: "verify", at_s: 9.0 }, StepEnd { name: "notice", at_s: 0.5 }]);
         let steps: Vec<_> =
-            steps(&ends, ("write", Some(7.0))).iter().map(|s| format!("{} {}", s.name, s.seconds)).collect();
+            steps(&ends, "write", Some(7.0)).iter().map(|s| format!("{} {}", s.name, s.seconds)).collect();
         assert_eq!(
             steps,
             ["notice 0.5", "start the restore 1.5", "locate 1", "fetch 1", "replay 0", "open 1", "write 2"]

@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::fat_finger::base_backup;
-use super::{ReadBackData, ScenarioRun};
+use super::{ReadBackData, ScenarioRun, StartedCluster};
 use crate::checker::FoundKeys;
 use crate::checker::undo::{self, Mistake, RevertedWrite, UndoCheck};
 use crate::fault::{Sabotage, drop_archive_object};
 use crate::ledger::{self, LedgerEntry};
 use crate::measure::{SampleKind, first};
-use crate::scratch::run_json;
+use crate::scratch::{CommandOutput, run_json};
 use crate::workload::{PRELOAD_BATCH, PlannedChange, TENANTS, tenant_prefix, tenant_record};
 
 /// The tenant that gets the bad deploy. It has neighbors on both sides.
@@ -82,7 +82,7 @@ impl Damage {
 }
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
-    let (mut cluster, client) = run.create_cluster().await?;
+    let StartedCluster { mut cluster, client } = run.create_cluster().await?;
     let endpoints = cluster.endpoints();
     let records = load_tenants(run, &client).await?;
     let base = base_backup(run, &endpoints).await?;
@@ -206,7 +206,7 @@ async fn run_undo(run: &mut ScenarioRun<'_>, endpoints: &[String], mistake: &Mis
     run.mark(format!("mainstay {command}"));
     let endpoints = endpoints.join(",");
     let args: Vec<&str> = command.split(' ').chain(["--yes", "--endpoints", &endpoints]).collect();
-    let (printed, warned) = run_json(&args).await?;
+    let CommandOutput { printed, warned } = run_json(&args).await?;
     let printed: UndoOutput = serde_json::from_value(printed).context("`mainstay undo` printed an unknown report")?;
     let UndoOutput { source, put, deleted, changed_meanwhile } = &printed;
     run.result(format!(

@@ -14,7 +14,7 @@ use mainstay_status::format::plural::counted;
 use mainstay_status::max_lag::max_lag_message;
 use rustix::process::Signal;
 
-use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, at_risk};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, StartedCluster, at_risk};
 use crate::checker::{CheckResult, MeasuredLoss};
 use crate::ledger::{Attempt, Reply};
 use crate::measure::first_write_of_epoch_after;
@@ -26,7 +26,7 @@ const HOLD_TIME: Duration = Duration::from_millis(250);
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
     let max_lag = run.options.max_lag.context("this scenario needs --max-lag")?;
-    let (mut cluster, client) = run.create_cluster().await?;
+    let StartedCluster { mut cluster, client } = run.create_cluster().await?;
     set_bound(run, &client, max_lag).await?;
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
     for n in 0..run.options.repeat {
@@ -61,8 +61,9 @@ async fn kill(
     client: &Client,
     holds_back: bool,
 ) -> anyhow::Result<()> {
-    let (_, id, epoch) = run.find_primary(client).await?;
-    let id = u32::try_from(id)?;
+    let primary_before = run.find_primary(client).await?.status;
+    let epoch = primary_before.epoch;
+    let id = u32::try_from(primary_before.node_id)?;
     let network = cluster.network.as_ref().filter(|_| holds_back);
     let before = if network.is_some() { "the network holds back data, and then " } else { "" };
     let what = format!("{before}SIGKILL to the primary, node {id}");
@@ -84,7 +85,7 @@ async fn kill(
     wait_for_full_recovery(client, run.options.nodes, true, STEP_TIMEOUT).await.context(what.clone())?;
     let at = run.mark("all nodes and the archive have caught up");
     run.rto.reprotected_s = Some(run.since_fault(at));
-    if let Some(records) = primary(client).await.and_then(|(_, s)| s.failover_loss?.records) {
+    if let Some(records) = primary(client).await.and_then(|found| found.status.failover_loss?.records) {
         run.mark(format!("the cluster reports {}", counted(records, "lost record")));
     }
     run.end_recovery(what);
@@ -96,7 +97,7 @@ pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &
     let max_lag = run.options.max_lag?;
     let mut epochs: BTreeMap<u64, Vec<&Attempt>> = BTreeMap::new();
     for attempt in attempts.iter().filter(|a| compared.lost.contains(&a.id)) {
-        epochs.entry(attempt.acked()?.0).or_default().push(attempt);
+        epochs.entry(attempt.acked()?.epoch).or_default().push(attempt);
     }
     let mut rpo = MeasuredLoss {
         writes: compared.counts.lost,
@@ -105,7 +106,8 @@ pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &
     };
     let mut most_bytes = 0;
     for (epoch, lost) in &epochs {
-        let (time, bytes) = size(lost);
+        let time = time_of(lost);
+        let bytes: u64 = lost.iter().map(|a| a.bytes()).sum();
         let is_within = match max_lag {
             MaxLag::Time(bound) => time <= bound,
             MaxLag::Bytes(bound) => bytes <= bound,
@@ -125,7 +127,7 @@ pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &
         let acks_us = || lost.iter().map(|a| a.replied_us);
         rpo.seconds = rpo.seconds.max((acks_us().max()? - acks_us().min()?) as f64 / 1e6);
         rpo.bytes += bytes;
-        rpo.last_lost_lsn = lost.iter().filter_map(|a| a.acked()).map(|(_, lsn)| lsn).max();
+        rpo.last_lost_lsn = lost.iter().filter_map(|a| a.acked()).map(|at| at.lsn).max();
         most_bytes = most_bytes.max(bytes);
     }
     let loss = format!(
@@ -144,10 +146,10 @@ pub(super) fn judge(run: &mut ScenarioRun<'_>, attempts: &[Attempt], compared: &
     Some(rpo)
 }
 
-/// Returns the time in which these writes were made, and the size of their keys and values. The time lasts from the first
-/// acknowledgement until the last write was sent, so delays of the drill itself do not count as a loss.
-fn size(lost: &[&Attempt]) -> (Duration, u64) {
+/// Returns the time in which these writes were made. It lasts from the first acknowledgement until the last write was sent, so
+/// delays of the drill itself do not count as a loss.
+fn time_of(lost: &[&Attempt]) -> Duration {
     let first_us = lost.iter().map(|a| a.replied_us).min().unwrap_or(0);
     let last_us = lost.iter().map(|a| a.sent_us).max().unwrap_or(0);
-    (Duration::from_micros(last_us.saturating_sub(first_us)), lost.iter().map(|a| a.bytes()).sum())
+    Duration::from_micros(last_us.saturating_sub(first_us))
 }

@@ -8,14 +8,14 @@ use mainstay_status::facts::PrimaryFacts;
 use rustix::process::Signal;
 
 use super::fat_finger::base_backup;
-use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, read_all};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, StartedCluster, read_all};
 use crate::fault::lose_bucket;
 use crate::measure::{SampleKind, first};
 use crate::scratch::{ClusterOptions, ScratchCluster, primary, wait_for, wait_for_full_recovery};
 use crate::workload::connect;
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
-    let (mut cluster, client) = run.create_cluster().await?;
+    let StartedCluster { mut cluster, client } = run.create_cluster().await?;
     base_backup(run, &cluster.endpoints()).await?;
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
     run.find_primary(&client).await?;
@@ -50,7 +50,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let mut single = ScratchCluster::new(&run.scratch, &options, Some(data))?;
     single.start().await?;
     let restored = connect(&single.endpoints())?;
-    let (found, _) = read_all(&restored, ReadOptions::default()).await.context("cannot read the restored data")?;
+    let found = read_all(&restored, ReadOptions::default()).await.context("cannot read the restored data")?.found;
     ensure!(found == read_back.found, "the data in the new bucket differs from that of the cluster");
     run.mark("a restore from the new bucket has all data");
     Ok(read_back)
@@ -59,7 +59,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
 /// Waits until the primary says what the loss of all nodes would cost.
 async fn await_loss(client: &Client, what: &str, is_it: impl Fn(PotentialLoss) -> bool) -> anyhow::Result<()> {
     wait_for(what, STEP_TIMEOUT, || async {
-        primary(client).await.filter(|(_, s)| is_it(PrimaryFacts::new(s).site_loss())).map(drop)
+        primary(client).await.filter(|found| is_it(PrimaryFacts::new(&found.status).site_loss())).map(drop)
     })
     .await
 }

@@ -6,13 +6,13 @@ use mainstay_client::{Client, ReadOptions, Scan};
 use mainstay_status::format::plural::counted_as;
 use serde::Serialize;
 
-use super::ScenarioRun;
 use super::failover::{Fault, recover};
+use super::{ScenarioRun, StartedCluster};
 use crate::measure::{CallSample, Clock};
 use crate::network::CutDirection;
 use crate::report::RecoveryTimes;
 use crate::scratch::ScratchCluster;
-use crate::workload::{PlannedChange, RunningLoad, preload_key};
+use crate::workload::{InterimCheck, PlannedChange, RunningLoad, preload_key};
 use crate::{DrillOptions, ProgressCallback, Scenario, can_cut};
 
 /// Number of records that [`Accident::Delete`] leaves, so that the load can still read some.
@@ -66,7 +66,7 @@ impl<'a> DemoCluster<'a> {
         // The network can be cut only in this scenario.
         let scenario = if can_cut() { Scenario::Partition } else { Scenario::PrimaryCrash };
         let mut run = ScenarioRun::new(options, scenario, "quorum", options.seed, progress)?;
-        let (cluster, client) = run.create_cluster().await?;
+        let StartedCluster { cluster, client } = run.create_cluster().await?;
         let load = run.measure_baseline(&cluster.endpoints(), options.duration).await?;
         Ok(Self { _load: load, cluster, client, run })
     }
@@ -153,7 +153,7 @@ impl<'a> DemoCluster<'a> {
 
     /// Compares all data with the ledger. The user may have written other keys.
     async fn check(&mut self, report: &mut AccidentReport) -> anyhow::Result<()> {
-        let (compared, acked) = self.run.work.compare_so_far(&self.client).await?;
+        let InterimCheck { compared, acked } = self.run.work.compare_so_far(&self.client).await?;
         report.acked_writes = acked;
         report.lost_writes = compared.counts.lost;
         report.problems.append(&mut self.run.broken);

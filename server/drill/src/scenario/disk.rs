@@ -27,20 +27,25 @@ const FILLERS_MAX: usize = 56;
 const STALL: Duration = Duration::from_millis(200);
 const BETWEEN_STALLS: Duration = Duration::from_millis(20);
 
+struct ClusterWithVolume {
+    cluster: ScratchCluster,
+    client: Client,
+    volume: Volume,
+    load: RunningLoad,
+}
+
 /// Starts a cluster under load whose first node has a volume.
-async fn create_cluster_with_volume(
-    run: &mut ScenarioRun<'_>,
-    kind: FileSystem,
-) -> anyhow::Result<(ScratchCluster, Client, Volume, RunningLoad)> {
+async fn create_cluster_with_volume(run: &mut ScenarioRun<'_>, kind: FileSystem) -> anyhow::Result<ClusterWithVolume> {
     let mut cluster = ScratchCluster::new(&run.scratch, &run.cluster_options("node"), None)?;
     let volume = Volume::give(cluster.node(NODE)?, kind, &run.scratch, run.options.records);
     let client = run.start_and_preload(&mut cluster).await?;
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
-    Ok((cluster, client, volume, load))
+    Ok(ClusterWithVolume { cluster, client, volume, load })
 }
 
 pub(super) async fn full(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
-    let (mut cluster, client, volume, load) = create_cluster_with_volume(run, FileSystem::Tmpfs).await?;
+    let ClusterWithVolume { mut cluster, client, volume, load } =
+        create_cluster_with_volume(run, FileSystem::Tmpfs).await?;
     let epoch = run.make_primary(&client, NODE).await?;
     let node = cluster.nodes.iter().find(|n| n.id == NODE).context("there is no node with a volume")?;
     let filled_us = run.fault(format!("the disk of the primary, node {NODE}, is filled")).await?;
@@ -106,7 +111,8 @@ async fn use_up_log(client: &Client, volume: &Volume, node: &ScratchNode) -> any
 }
 
 pub(super) async fn slow(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
-    let (mut cluster, client, volume, load) = create_cluster_with_volume(run, FileSystem::Ext4).await?;
+    let ClusterWithVolume { mut cluster, client, volume, load } =
+        create_cluster_with_volume(run, FileSystem::Ext4).await?;
     let mut freezer = volume.freezer(cluster.node(NODE)?)?;
     run.make_primary(&client, NODE).await?;
     stall_repeatedly(run, &client, &mut freezer).await?;

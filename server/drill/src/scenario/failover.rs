@@ -12,11 +12,11 @@ use mainstay_client::Client;
 use mainstay_proto::typed::Role;
 use rustix::process::Signal;
 
-use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, at_risk};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, StartedCluster, at_risk};
 use crate::Scenario;
 use crate::measure::{SampleKind, first, first_failure};
 use crate::network::{CutDirection, SiteCut};
-use crate::scratch::{ScratchCluster, wait_for, wait_for_full_recovery};
+use crate::scratch::{NodeAnswer, ScratchCluster, wait_for, wait_for_full_recovery};
 use crate::workload::RunningLoad;
 
 /// Time until the operator ends the fault in mode `async`.
@@ -84,7 +84,7 @@ fn cut(cluster: &ScratchCluster, cut: Option<SiteCut>) -> anyhow::Result<()> {
 }
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
-    let (mut cluster, client) = run.create_cluster().await?;
+    let StartedCluster { mut cluster, client } = run.create_cluster().await?;
     let half = run.options.duration / 2;
     let load = run.measure_baseline(&cluster.endpoints(), half).await?;
     let begun_us = run.clock.us();
@@ -117,8 +117,9 @@ pub(super) async fn recover(
     client: &Client,
     fault: Fault,
 ) -> anyhow::Result<()> {
-    let (primary_addr, primary, epoch) = run.find_primary(client).await?;
-    let primary = u32::try_from(primary)?;
+    let NodeAnswer { addr: primary_addr, status } = run.find_primary(client).await?;
+    let epoch = status.epoch;
+    let primary = u32::try_from(status.node_id)?;
     let id = if let Fault::Stop(id) = fault { id } else { primary };
     let hits_primary = id == primary;
     let needs_operator = hits_primary && run.is_async();

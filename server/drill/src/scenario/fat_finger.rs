@@ -4,7 +4,7 @@
 
 use anyhow::{Context, bail};
 
-use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun};
+use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, StartedCluster};
 use crate::fault::{Sabotage, drop_archive_object, lose_acked};
 use crate::ledger::fnv;
 use crate::scratch::{ClusterOptions, ScratchCluster, run_json, wait_for};
@@ -14,7 +14,7 @@ use crate::workload::{PlannedChange, connect, preload_key};
 const CANARY: &str = "zzz/drill-canary";
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
-    let (mut cluster, client) = run.create_cluster().await?;
+    let StartedCluster { mut cluster, client } = run.create_cluster().await?;
     let endpoints = cluster.endpoints();
     let quarter = run.options.duration / 4;
     let base = base_backup(run, &endpoints).await?;
@@ -71,7 +71,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     if run.options.sabotage == Some(Sabotage::LoseAcked) {
         lose_acked(&restored, &key).await?;
     }
-    let (mut found, _) = run.read_back(&restored).await?;
+    let mut found = run.read_back(&restored).await?.found;
     found.remove(CANARY);
     run.check_processes(&mut single);
     run.check_processes(&mut cluster);
@@ -80,7 +80,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
 
 /// Takes a base backup. Returns its LSN.
 pub(super) async fn base_backup(run: &mut ScenarioRun<'_>, endpoints: &[String]) -> anyhow::Result<u64> {
-    let (printed, _) = run_json(&["backup", "create", "--endpoints", &endpoints.join(",")]).await?;
+    let printed = run_json(&["backup", "create", "--endpoints", &endpoints.join(",")]).await?.printed;
     let lsn =
         printed.get("lsn").and_then(serde_json::Value::as_u64).context("`mainstay backup create` printed no LSN")?;
     run.mark(format!("base backup at LSN {lsn}"));

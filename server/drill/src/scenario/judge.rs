@@ -5,10 +5,18 @@ use std::collections::BTreeSet;
 use super::{ReadBackData, ScenarioRun, bounded_loss};
 use crate::Scenario;
 use crate::checker::{CheckResult, ExpectedState, FoundKeys, compare_except, has_lost_all, measure_loss};
+use crate::fault::ArchiveSize;
 use crate::ledger::{self, LedgerContents, Reply};
 use crate::measure::{SampleKind, latency, outage_s, series};
 use crate::report::{Dataset, LedgerReport, LoadReport, RecoveryTimes, RunReport, steps};
-use crate::verdict::{AllowedLoss, Objectives, RunMeasurements, Verdict, evaluate};
+use crate::verdict::{AllowedLoss, Judgment, Objectives, RunMeasurements, Verdict, evaluate};
+
+/// The ledger of a run, its comparison with the data, and the measurements that follow from both.
+struct RunEvidence {
+    recorded: LedgerContents,
+    compared: CheckResult,
+    facts: RunMeasurements,
+}
 
 impl ScenarioRun<'_> {
     fn allowed(&self) -> AllowedLoss {
@@ -48,10 +56,7 @@ impl ScenarioRun<'_> {
     }
 
     /// Compares what was read back with the ledger.
-    fn judge(
-        &mut self,
-        ReadBackData { found, upto }: &ReadBackData,
-    ) -> anyhow::Result<(LedgerContents, CheckResult, RunMeasurements)> {
+    fn judge(&mut self, ReadBackData { found, upto }: &ReadBackData) -> anyhow::Result<RunEvidence> {
         let recorded = ledger::read(self.work.ledger.path())?;
         if self.recoveries.is_empty() {
             self.end_first_write();
@@ -79,7 +84,7 @@ impl ScenarioRun<'_> {
         }
         if let Some(own) = self.own_report {
             self.results.push(own.beside(&rpo, self.rto.sustained_s));
-            self.broken.extend(own.contradictions(&rpo, tally(&recorded).3));
+            self.broken.extend(own.contradictions(&rpo, tally(&recorded).unknown));
         }
         let acked_before_fault =
             recorded.attempts.iter().filter(|a| a.acked().is_some() && a.replied_us <= fault_us).count() as u64;
@@ -97,25 +102,25 @@ impl ScenarioRun<'_> {
             broken: std::mem::take(&mut self.broken),
             skipped: std::mem::take(&mut self.skipped),
         };
-        Ok((recorded, compared, facts))
+        Ok(RunEvidence { recorded, compared, facts })
     }
 
     pub(super) fn evaluate(
         mut self,
         seed: u64,
         read_back: &ReadBackData,
-        archive_size: (u64, u64),
+        archive_size: ArchiveSize,
     ) -> anyhow::Result<RunReport> {
-        let (recorded, compared, facts) = self.judge(read_back)?;
+        let RunEvidence { recorded, compared, facts } = self.judge(read_back)?;
         let objectives = Objectives {
             allowed_loss: self.allowed(),
             rpo_seconds: self.options.rpo_seconds,
             rto_seconds: self.options.rto_seconds,
         };
-        let (verdict, reasons) = evaluate(&objectives, &facts);
+        let Judgment { verdict, reasons } = evaluate(&objectives, &facts);
         self.mark(format!("verdict: {}", verdict.as_str()));
         self.keep_evidence(verdict, seed);
-        let (attempted, acked, refused, unknown) = tally(&recorded);
+        let Replies { attempted, acked, refused, unknown } = tally(&recorded);
         // The first write after the target is the mistake itself.
         let later = |upto| {
             recorded.attempts.iter().filter(move |a| matches!(a.reply, Reply::Acked { lsn, .. } if lsn > upto)).skip(1)
@@ -137,7 +142,7 @@ impl ScenarioRun<'_> {
             worst_lag_s: self.worst_lag_s,
             outage_s: facts.outage_s,
             recovery_s: self.recovery_s(),
-            steps: steps(&self.rto.step_ends, (self.last_step(), self.recovery_s())),
+            steps: steps(&self.rto.step_ends, self.last_step(), self.recovery_s()),
             later_writes: read_back.upto.map(|upto| later(upto).count() as u64),
             uses_store: self.in_store.is_some(),
             faults_at_s: self.faults_us.iter().map(|us| *us as f64 / 1e6).collect(),
@@ -190,20 +195,31 @@ impl ScenarioRun<'_> {
         }
     }
 
-    fn dataset(&self, found: &FoundKeys, (archive_objects, archive_bytes): (u64, u64)) -> Dataset {
+    fn dataset(&self, found: &FoundKeys, archive: ArchiveSize) -> Dataset {
         Dataset {
             records: self.options.records,
             keys_found: found.len() as u64,
             bytes_found: found.iter().map(|(k, f)| (k.len() + f.value.len()) as u64).sum(),
-            archive_objects,
-            archive_bytes,
+            archive_objects: archive.objects,
+            archive_bytes: archive.bytes,
         }
     }
 }
 
-fn tally(recorded: &LedgerContents) -> (u64, u64, u64, u64) {
+/// The number of writes in the ledger, in all and by their reply.
+struct Replies {
+    attempted: u64,
+    acked: u64,
+    refused: u64,
+    unknown: u64,
+}
+
+fn tally(recorded: &LedgerContents) -> Replies {
     let count = |f: fn(&Reply) -> bool| recorded.attempts.iter().filter(|a| f(&a.reply)).count() as u64;
-    let acked = count(|t| matches!(t, Reply::Acked { .. }));
-    let refused = count(|t| matches!(t, Reply::Refused { .. }));
-    (recorded.attempts.len() as u64, acked, refused, count(|t| matches!(t, Reply::Unknown { .. })))
+    Replies {
+        attempted: recorded.attempts.len() as u64,
+        acked: count(|t| matches!(t, Reply::Acked { .. })),
+        refused: count(|t| matches!(t, Reply::Refused { .. })),
+        unknown: count(|t| matches!(t, Reply::Unknown { .. })),
+    }
 }

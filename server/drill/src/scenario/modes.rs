@@ -14,7 +14,7 @@ use rustix::process::Signal;
 
 use super::at_risk::{self, HOLD_TIME};
 use super::bounded_loss::set_bound;
-use super::{ReadBackData, ScenarioRun};
+use super::{ReadBackData, ScenarioRun, StartedCluster};
 use crate::busy;
 use crate::measure::{SampleKind, call_latency, first};
 use crate::network::{CutDirection, Network, SiteCut};
@@ -34,14 +34,21 @@ const MAX_LAG: MaxLag = MaxLag::Time(Duration::from_millis(100));
 const PRIMARY: u32 = 1;
 const NEAR: u32 = 2;
 
+/// The mode of a run, and its bound.
+pub(crate) struct RunMode<'a> {
+    pub(crate) mode: &'a str,
+    pub(crate) max_lag: Option<MaxLag>,
+}
+
 /// Returns the modes to compare and their bounds, from the safest to the fastest.
-pub(crate) fn compared(max_lag: Option<MaxLag>) -> Vec<(&'static str, Option<MaxLag>)> {
+pub(crate) fn compared(max_lag: Option<MaxLag>) -> Vec<RunMode<'static>> {
     let bound = max_lag.or(Some(MAX_LAG));
-    vec![("sync", None), ("semi-sync:1", None), ("quorum", None), ("async", bound), ("async", None)]
+    let modes = [("sync", None), ("semi-sync:1", None), ("quorum", None), ("async", bound), ("async", None)];
+    modes.map(|(mode, max_lag)| RunMode { mode, max_lag }).into()
 }
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
-    let (mut cluster, client) = run.create_cluster().await?;
+    let StartedCluster { mut cluster, client } = run.create_cluster().await?;
     let network = cluster.network.take().context("this cluster's network cannot be delayed")?;
     if let Some(max_lag) = run.options.max_lag {
         set_bound(run, &client, max_lag).await?;
@@ -90,7 +97,8 @@ async fn measure_latency(
     let ticks = CpuTicks::now();
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
 
-    let too_busy = busy::why(ticks.zip(CpuTicks::now()), &run.work.samples_since(begun_us));
+    let idle = ticks.zip(CpuTicks::now()).map(|(before, now)| now.idle_since(before));
+    let too_busy = busy::why(idle, &run.work.samples_since(begun_us));
     let slow_us = run.mark(format!("the near replica is slow: {slow:?} away"));
     network.set_round_trip(NEAR, slow);
     tokio::time::sleep(run.options.duration / 4).await;

@@ -23,7 +23,9 @@ pub(crate) struct ReportedRecovery {
     dying_s: f64,
     /// The outage has ended between these times since the fault, as the drill has seen it.
     #[serde(skip)]
-    back_s: (f64, f64),
+    back_earliest_s: f64,
+    #[serde(skip)]
+    back_latest_s: f64,
 }
 
 #[derive(Deserialize)]
@@ -51,7 +53,8 @@ pub(super) async fn read(
     let endpoints = endpoints.join(",");
     let args = ["report", &dir, "--since", "1d", "--repository", &run.repository, "--endpoints", &endpoints];
     let recovery = || async {
-        let printed = run_json(&args).await.ok()?.0.pointer("/recoveries/0")?.clone();
+        let report = run_json(&args).await.ok()?.printed;
+        let printed = report.pointer("/recoveries/0")?.clone();
         serde_json::from_value::<ReportOutput>(printed).ok().filter(|recovery| recovery.is_archive_read)
     };
     let output = wait_for("the recovery in the report", STEP_TIMEOUT, recovery).await.context("`mainstay report`")?;
@@ -62,7 +65,8 @@ pub(super) async fn read(
         rto_s: s(output.rto.ms),
         lost_writes_at_least: output.lost_writes_at_least.unwrap_or(0),
         dying_s: run.since_fault(dead_us),
-        back_s: (run.since_fault(started_us), run.since_fault(run.clock.us())),
+        back_earliest_s: run.since_fault(started_us),
+        back_latest_s: run.since_fault(run.clock.us()),
     })
 }
 
@@ -79,8 +83,15 @@ impl ReportedRecovery {
 
     /// Returns how the report contradicts the ledger. `unknown` writes may have been executed without an acknowledgement.
     pub(super) fn contradictions(&self, ledger: &MeasuredLoss, unknown: u64) -> Vec<String> {
-        let Self { rpo_at_least_s, rpo_at_most_s, rto_s, lost_writes_at_least, dying_s, back_s: (earliest, latest) } =
-            *self;
+        let Self {
+            rpo_at_least_s,
+            rpo_at_most_s,
+            rto_s,
+            lost_writes_at_least,
+            dying_s,
+            back_earliest_s: earliest,
+            back_latest_s: latest,
+        } = *self;
         let lost_s = ledger.seconds;
         let lost = ledger.writes;
         let all = [
@@ -115,7 +126,8 @@ mod tests {
             rto_s: 2.0,
             lost_writes_at_least: 42,
             dying_s: 0.1,
-            back_s: (1.5, 3.0),
+            back_earliest_s: 1.5,
+            back_latest_s: 3.0,
         };
         assert_eq!(good.contradictions(&ledger, 2), [""; 0]);
         let both = good.beside(&ledger, Some(2.5));

@@ -9,7 +9,7 @@ use mainstay_status::format::time::{now_us, utc};
 use rustix::process::Signal;
 
 use super::fat_finger::base_backup;
-use super::{ReadBackData, STEP_TIMEOUT, ScenarioRun, own_report, standby, upload_cycle};
+use super::{AllKeys, ReadBackData, STEP_TIMEOUT, ScenarioRun, StartedCluster, own_report, standby, upload_cycle};
 use crate::catalog::Scenario;
 use crate::fault::{Sabotage, drop_archive_object, lose_acked, lose_bucket, lose_region};
 use crate::measure::{SampleKind, first};
@@ -17,7 +17,7 @@ use crate::scratch::{ScratchCluster, primary, wait_for};
 use crate::workload::{connect, preload_key};
 
 pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBackData> {
-    let (mut cluster, client) = create_cluster(run).await?;
+    let StartedCluster { mut cluster, client } = create_cluster(run).await?;
     let endpoints = cluster.endpoints();
     let base = base_backup(run, &endpoints).await?;
     let standby = standby::prepare(run).await?;
@@ -37,14 +37,14 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
         run.note(format!("sabotage: removed {gone}"));
     }
     let is_restored = standby.is_none();
-    let (mut new_cluster, starting) = match standby {
-        Some(standby) => (standby::promote(run, standby).await?, killed_us),
+    let Successor { cluster: mut new_cluster, starting_us: starting } = match standby {
+        Some(standby) => Successor { cluster: standby::promote(run, standby).await?, starting_us: killed_us },
         None => restore(run, &failed_at).await?,
     };
     let endpoints = new_cluster.endpoints();
     let client = connect(&endpoints)?;
     let load = run.start_load(&endpoints)?;
-    let (_, status) = wait_for("a new primary", STEP_TIMEOUT, || primary(&client)).await?;
+    let status = wait_for("a new primary", STEP_TIMEOUT, || primary(&client)).await?.status;
     let led = run.mark(format!("node {} is primary of epoch {}", status.node_id, status.epoch));
     run.rto.phases.insert("start", (led - starting) as f64 / 1e6);
     run.end_step(if is_restored { "start the nodes" } else { "promote the standby" }, led);
@@ -67,13 +67,13 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     if run.options.sabotage == Some(Sabotage::LoseAcked) {
         lose_acked(&client, &preload_key(0)).await?;
     }
-    let (found, lsn) = run.read_back(&client).await?;
+    let AllKeys { found, lsn } = run.read_back(&client).await?;
     run.compare_replicas(&new_cluster, &found, lsn).await?;
     run.check_processes(&mut new_cluster);
     Ok(ReadBackData { found, upto: None })
 }
 
-async fn create_cluster(run: &mut ScenarioRun<'_>) -> anyhow::Result<(ScratchCluster, Client)> {
+async fn create_cluster(run: &mut ScenarioRun<'_>) -> anyhow::Result<StartedCluster> {
     let mut cluster = ScratchCluster::new(&run.scratch, &run.cluster_options("node"), None)?;
     if run.scenario == Scenario::AccountLoss {
         let copy = run.scratch.other_repository()?;
@@ -82,16 +82,16 @@ async fn create_cluster(run: &mut ScenarioRun<'_>) -> anyhow::Result<(ScratchClu
     let client = run.start_and_preload(&mut cluster).await?;
     if run.scenario == Scenario::AccountLoss {
         // The reads that measure the recovery need the data set.
-        let loaded = wait_for("a primary", STEP_TIMEOUT, || primary(&client)).await?.1.commit_lsn;
+        let loaded = wait_for("a primary", STEP_TIMEOUT, || primary(&client)).await?.status.commit_lsn;
         let has_data = || async { copied_lsn(&client).await.filter(|copied| *copied >= loaded) };
         wait_for("the data set in the copy", STEP_TIMEOUT, has_data).await?;
     }
-    Ok((cluster, client))
+    Ok(StartedCluster { cluster, client })
 }
 
 /// Returns the last record that the primary says can be restored from the copy.
 async fn copied_lsn(client: &Client) -> Option<u64> {
-    Some(primary(client).await?.1.archive?.copy?.copied_lsn).filter(|lsn| *lsn > 0)
+    Some(primary(client).await?.status.archive?.copy?.copied_lsn).filter(|lsn| *lsn > 0)
 }
 
 async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut ScratchCluster, client: &Client) -> anyhow::Result<()> {
@@ -112,8 +112,15 @@ async fn destroy(run: &mut ScenarioRun<'_>, cluster: &mut ScratchCluster, client
     Ok(())
 }
 
-/// Restores a new cluster and starts it. Also returns when the start began.
-async fn restore(run: &mut ScenarioRun<'_>, failed_at: &str) -> anyhow::Result<(ScratchCluster, u64)> {
+/// The cluster that replaces the lost one.
+struct Successor {
+    cluster: ScratchCluster,
+    /// When its start or its promotion began.
+    starting_us: u64,
+}
+
+/// Restores a new cluster and starts it.
+async fn restore(run: &mut ScenarioRun<'_>, failed_at: &str) -> anyhow::Result<Successor> {
     let mut flags = vec!["--to-latest", "--failed-at", failed_at];
     flags.extend((run.scenario == Scenario::InstantRestore).then_some("--instant"));
     let data = run.restore(&flags, None, false).await?;
@@ -124,8 +131,8 @@ async fn restore(run: &mut ScenarioRun<'_>, failed_at: &str) -> anyhow::Result<(
         let archived = run.archived_before;
         run.broken.push(format!("LSN {archived} was archived before the fault, but the restore ended at {landed}"));
     }
-    let starting = run.clock.us();
+    let starting_us = run.clock.us();
     let mut cluster = ScratchCluster::new(&run.scratch, &run.cluster_options("fresh"), Some(data))?;
     cluster.start().await?;
-    Ok((cluster, starting))
+    Ok(Successor { cluster, starting_us })
 }

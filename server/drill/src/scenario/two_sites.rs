@@ -100,7 +100,7 @@ fn prepare(run: &ScenarioRun<'_>) -> anyhow::Result<ScratchCluster> {
 async fn until_protected(client: &Client) -> anyhow::Result<StatusResponse> {
     let is_protected =
         |s: &StatusResponse| !s.degraded && [A, B].map(|site| site.cost(s)) == [Some(("safe", "resume")); 2];
-    let look = || async { Some(primary(client).await?.1).filter(is_protected) };
+    let look = || async { Some(primary(client).await?.status).filter(is_protected) };
     wait_for("the status to say that either zone can be lost", STEP_TIMEOUT, look).await
 }
 
@@ -115,7 +115,7 @@ async fn stall(run: &mut ScenarioRun<'_>, network: &Network, client: &Client) ->
         let waits = s.outage.is_some_and(|outage| Duration::from_millis(outage.left_ms) > 2 * LAST_MOMENT);
         waits || s.members.iter().all(|m| m.zone != B.zone || !m.in_sync)
     };
-    let look = || async { Some(primary(client).await?.1).filter(has_decided) };
+    let look = || async { Some(primary(client).await?.status).filter(has_decided) };
     wait_for("the primary to notice the stall", STEP_TIMEOUT, look).await
 }
 
@@ -165,7 +165,7 @@ async fn rebuild(
     network: &Network,
     client: &Client,
 ) -> anyhow::Result<()> {
-    let (_, alone) = wait_for("a primary", STEP_TIMEOUT, || primary(client)).await?;
+    let alone = wait_for("a primary", STEP_TIMEOUT, || primary(client)).await?.status;
     let cost = B.cost(&alone);
     ensure!(cost == Some(("at_risk", "stop")), "without zone a, the status says {cost:?} about the loss of zone b");
     run.mark("zone a returns with empty disks");

@@ -34,7 +34,7 @@ struct Position {
 async fn position(client: &Client, is_copy: bool) -> Option<Position> {
     let at = Instant::now();
     let wall_us = now_us();
-    let archive = primary(client).await?.1.archive.filter(|archive| !archive.lag_unknown)?;
+    let archive = primary(client).await?.status.archive.filter(|archive| !archive.lag_unknown)?;
     let first = (archive.archived_lsn, archive.lag_ms);
     let (lsn, lag_ms) = if is_copy { archive.copy.map(|copy| (copy.copied_lsn, copy.lag_ms))? } else { first };
     let newest_age = Duration::from_micros(wall_us.saturating_sub(archive.archived_ts_us));

@@ -24,7 +24,8 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     let client = run.start_and_preload(&mut cluster).await?;
     let load = run.measure_baseline(&cluster.endpoints(), run.options.duration / 2).await?;
     let [zone, ..] = ZONES;
-    let promised = || async { primary(&client).await?.1.zones.iter().find(|z| z.name == zone && z.can_fail).map(drop) };
+    let promised =
+        || async { primary(&client).await?.status.zones.iter().find(|z| z.name == zone && z.can_fail).map(drop) };
     wait_for(&format!("the status to say that the cluster survives the loss of {zone}"), STEP_TIMEOUT, promised)
         .await?;
     let epoch = run.make_primary(&client, 1).await?;
@@ -42,7 +43,7 @@ pub(super) async fn execute(run: &mut ScenarioRun<'_>) -> anyhow::Result<ReadBac
     run.elected(led_us?);
     let samples = run.work.samples_since(fault_us);
     run.rto.first_read_s = first(&samples, SampleKind::Read, silent_us).map(|at| run.since_fault(at));
-    let (_, status) = wait_for("a primary", STEP_TIMEOUT, || primary(&client)).await?;
+    let status = wait_for("a primary", STEP_TIMEOUT, || primary(&client)).await?.status;
     let overstated = status.zones.iter().find(|z| z.name != zone && z.can_fail);
     ensure!(overstated.is_none(), "without {zone}, the status still says that another zone can fail");
 

@@ -101,17 +101,23 @@ pub(crate) fn modes(runs: &[RunReport]) -> anyhow::Result<Markup> {
     })
 }
 
+/// A fault in the chart of a run.
+pub(crate) struct ChartFault {
+    pub(crate) at_s: f64,
+    /// The length of each of the [`PHASES`] since the fault.
+    pub(crate) lengths_s: [Option<f64>; 3],
+}
+
 /// Draws the acknowledged writes of a run over time, with each fault and the phases of its recovery.
-/// A fault has its time, and the length of each of the [`PHASES`] since then.
 pub(crate) fn timeline(
     series: &[SeriesPoint],
     end: f64,
     writes_per_second: u32,
-    faults: &[(f64, [Option<f64>; 3])],
+    faults: &[ChartFault],
 ) -> anyhow::Result<Markup> {
     // The texts count from the first fault, too.
-    let origin = faults.first().map_or(0.0, |(at, _)| *at);
-    let faults: Vec<_> = faults.iter().map(|(at, lengths)| (at - origin, *lengths)).collect();
+    let origin = faults.first().map_or(0.0, |fault| fault.at_s);
+    let faults: Vec<_> = faults.iter().map(|fault| ChartFault { at_s: fault.at_s - origin, ..*fault }).collect();
     let end = end - origin;
     let mut points = Vec::new();
     // Leave out the start of the cluster, before the load.
@@ -124,14 +130,14 @@ pub(crate) fn timeline(
         );
     }
     let start =
-        faults.iter().fold(series.first().map_or(0.0, |step| step.at_s - origin), |start, (at, _)| at.min(start));
+        faults.iter().fold(series.first().map_or(0.0, |step| step.at_s - origin), |start, fault| fault.at_s.min(start));
     // The backlog after an outage arrives in a burst. It would flatten the rest of the chart, so it is cut off.
     let top = 2.0 * f64::from(writes_per_second);
     in_two_widths(190, |area, labels| {
         let mut chart = ChartBuilder::on(area);
         chart.margin(10).x_label_area_size(40).y_label_area_size(60);
         let mut chart = chart.build_cartesian_2d(start..end, 0.0..top)?;
-        for (fault, lengths) in &faults {
+        for ChartFault { at_s: fault, lengths_s: lengths } in &faults {
             let phases = lengths.iter().copied().zip(PHASES).rev().filter_map(|(length, (_, color))| {
                 Some(Rectangle::new([(*fault, 0.0), ((fault + length?).min(end), top)], color.filled()))
             });
@@ -147,7 +153,7 @@ pub(crate) fn timeline(
         let line: Vec<_> = points.iter().map(|(at, rate)| (at.min(end), rate.min(top))).collect();
         chart.draw_series([PathElement::new(line, WRITES.stroke_width(2))])?;
         chart.draw_series(
-            faults.iter().map(|(at, _)| PathElement::new([(*at, 0.0), (*at, top)], FAULT.stroke_width(2))),
+            faults.iter().map(|fault| PathElement::new([(fault.at_s, 0.0), (fault.at_s, top)], FAULT.stroke_width(2))),
         )?;
         Ok(())
     })

@@ -300,7 +300,10 @@ fn linked_objectives(runs: &[LinkedReport]) -> Markup {
 }
 
 fn linked_timeline(run: &LinkedReport) -> anyhow::Result<Markup> {
-    let fault = run.fault_at_s.map(|at| (at, [run.first_write_s, None, run.converged_at_s.map(|end| end - at)]));
+    let fault = run.fault_at_s.map(|at_s| charts::ChartFault {
+        at_s,
+        lengths_s: [run.first_write_s, None, run.converged_at_s.map(|end| end - at_s)],
+    });
     let end = run.series.last().map_or(0.0, |step| step.at_s).max(run.converged_at_s.or(run.fault_at_s).unwrap_or(0.0))
         + 0.25;
     let body = html! {
@@ -313,7 +316,13 @@ fn linked_timeline(run: &LinkedReport) -> anyhow::Result<Markup> {
 
 fn timeline(run: &RunReport) -> anyhow::Result<Markup> {
     let lengths = run.clocks().into_iter().map(|rto| [rto.first_write_s, rto.sustained_s, rto.reprotected_s]);
-    let faults: Vec<_> = run.faults_at_s.iter().copied().zip(lengths).collect();
+    let faults: Vec<_> = run
+        .faults_at_s
+        .iter()
+        .copied()
+        .zip(lengths)
+        .map(|(at_s, lengths_s)| charts::ChartFault { at_s, lengths_s })
+        .collect();
     let origin = run.faults_at_s.first().copied().unwrap_or(0.0);
     let end = run.timeline.last().map_or(1.0, |event| event.at_s);
     let body = html! {
