@@ -26,8 +26,21 @@ pub(crate) enum Tone {
     Bad,
 }
 
+/// A part of a line that has one tone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Span {
+    pub(crate) tone: Tone,
+    pub(crate) text: String,
+}
+
+impl Span {
+    pub(crate) const fn new(tone: Tone, text: String) -> Self {
+        Self { tone, text }
+    }
+}
+
 /// A line of the screen.
-pub(crate) type Line = Vec<(Tone, String)>;
+pub(crate) type Line = Vec<Span>;
 
 /// Whether keys can be read from a terminal, and the screen can be drawn on one.
 pub(crate) fn is_interactive() -> bool {
@@ -107,7 +120,7 @@ impl Terminal {
                 continue;
             }
             queue!(out, cursor::MoveTo(0, row))?;
-            for (tone, text) in line.into_iter().flatten() {
+            for Span { tone, text } in line.into_iter().flatten() {
                 write!(out, "{}", styled(*tone, text))?;
             }
             queue!(out, Clear(ClearType::UntilNewLine))?;
@@ -137,10 +150,10 @@ fn styled(tone: Tone, text: &str) -> StyledContent<&str> {
 /// Escapes a line and shortens it to the width of the screen.
 fn fit(line: Line, columns: usize) -> Line {
     let mut left = columns;
-    let cut = |(tone, text): (Tone, String)| {
+    let cut = |Span { tone, text }| {
         let text: String = mainstay_status::format::escape::line(&text).chars().take(left).collect();
         left -= text.chars().count();
-        (tone, text)
+        Span { tone, text }
     };
     line.into_iter().map(cut).collect()
 }
@@ -158,8 +171,8 @@ mod tests {
 
     #[test]
     fn long_lines_are_cut() {
-        let text = |line: &Line| line.iter().map(|(_, text)| text.as_str()).collect::<String>();
-        let line = vec![(Tone::Good, "äbc".to_owned()), (Tone::Plain, "def".to_owned())];
+        let text = |line: &Line| line.iter().map(|span| span.text.as_str()).collect::<String>();
+        let line = vec![Span::new(Tone::Good, "äbc".to_owned()), Span::new(Tone::Plain, "def".to_owned())];
         assert_eq!(text(&fit(line.clone(), 4)), "äbcd");
         assert_eq!(fit(line.clone(), 10), line);
     }

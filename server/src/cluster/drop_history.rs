@@ -125,17 +125,19 @@ pub(super) async fn run(global: &GlobalArgs, DropHistoryArgs { yes, wait }: Drop
     let before = ask(global).await?;
     let lsn = client.drop_history().await?;
     let began = Instant::now();
-    let mut progress = (0, Instant::now());
+    let mut most_done = 0;
+    let mut progressed_at = Instant::now();
     let report = loop {
         let now = status::ask(&client).await;
         let report = report(lsn, &before, &now);
         let applied = now.iter().filter_map(|(_, answer)| Some(answer.as_ref().ok()?.applied_lsn.min(lsn)));
         let done = report.nodes.iter().filter_map(|n| n.freed_bytes).chain(applied).fold(0, u64::saturating_add);
-        if done > progress.0 {
-            progress = (done, Instant::now());
+        if done > most_done {
+            most_done = done;
+            progressed_at = Instant::now();
         }
         let is_awaited =
-            |n: &NodeReport| n.state == State::Working || n.state == State::Held && progress.1.elapsed() < HELD_WAIT;
+            |n: &NodeReport| n.state == State::Working || n.state == State::Held && progressed_at.elapsed() < HELD_WAIT;
         if !report.nodes.iter().any(is_awaited) || began.elapsed() >= wait {
             break report;
         }

@@ -8,6 +8,7 @@ use mainstay_node::codes::Exit;
 use mainstay_proto::typed::Role;
 use mainstay_proto::v1::WatchEvent;
 use mainstay_proto::v1::operation::Op;
+use mainstay_status::EndpointResponse;
 use mainstay_status::format::plural::counted;
 use mainstay_status::format::time;
 use mainstay_status::recovery::{self, RecoverySummary};
@@ -129,6 +130,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: LostWritesArgs) -> anyhow::Re
     Ok(if is_whole && report.unknown.is_empty() { Exit::Ok } else { Exit::Warnings })
 }
 
+/// A start for the events of a diagnosis that is later than all of them.
+const WITHOUT_EVENTS: u64 = u64::MAX;
+
 async fn gather(global: &GlobalArgs, client: &Client) -> anyhow::Result<Report> {
     let mut report = Report { lost: Vec::new(), unknown: Vec::new(), recoveries: Vec::new() };
     let mut diagnoses = Vec::new();
@@ -139,7 +143,7 @@ async fn gather(global: &GlobalArgs, client: &Client) -> anyhow::Result<Report> 
             Ok(s) if s.role() == Role::Witness => continue,
             Ok(s) => {
                 // The first release does not know this call, and has no recoveries.
-                diagnoses.extend(client.diagnose(&addr, u64::MAX).await.ok());
+                diagnoses.extend(client.diagnose(&addr, WITHOUT_EVENTS).await.ok());
                 client.lost_writes(&addr).await.map(|files| (s, files)).map_err(|e| e.to_string())
             }
             Err(e) => Err(e.clone()),
@@ -155,14 +159,14 @@ async fn gather(global: &GlobalArgs, client: &Client) -> anyhow::Result<Report> 
 }
 
 /// Returns the replicas that do not follow the primary. A node finds its lost writes only when it compares its log with that one's.
-fn not_compared(answers: &[(String, Result<StatusResponse, String>)]) -> Vec<UnreachableNode> {
+fn not_compared(answers: &[EndpointResponse]) -> Vec<UnreachableNode> {
     let primary = mainstay_status::primary(answers).map(|(_, status)| status);
     let follows = |node: &StatusResponse| {
         let cluster = primary.unwrap_or(node);
         let is_member = cluster.members.iter().any(|member| member.node_id == node.node_id);
         is_member && node.has_live_primary && node.timeline == cluster.timeline
     };
-    let unknown = |(addr, status): &(String, Result<StatusResponse, String>)| {
+    let unknown = |(addr, status): &EndpointResponse| {
         let node = status
             .as_ref()
             .ok()
@@ -241,9 +245,16 @@ impl Source<'_> {
         false
     }
 
-    fn position(&self) -> Option<(u64, u64)> {
-        self.next.as_ref().map(|c| (c.epoch, c.lsn))
+    fn position(&self) -> Option<LogPosition> {
+        self.next.as_ref().map(|c| LogPosition { epoch: c.epoch, lsn: c.lsn })
     }
+}
+
+/// Orders lost writes as the log did.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LogPosition {
+    epoch: u64,
+    lsn: u64,
 }
 
 /// Prints all writes in log order. A write that several nodes lost is printed once. Returns false

@@ -86,12 +86,12 @@ pub(super) async fn replace(global: &GlobalArgs, args: ReplaceArgs) -> anyhow::R
         return Err(usage("a node cannot replace itself; to replace its disk, start it with an empty data directory"));
     }
     // The primary checks this, too, but only after the long wait.
-    let replaced = member(global, old).await?.0;
+    let replaced = member(global, old).await?.member;
     if replaced.part() != Part::Voter {
         let what = format!("node {old} is no voter with data (its part is {})", replaced.part);
         return Err(hint(what, &format!("remove it with `mainstay cluster remove {old}`")));
     }
-    if member(global, new).await?.0.part() == Part::Voter {
+    if member(global, new).await?.member.part() == Part::Voter {
         let what = format!("node {new} votes already, so the cluster would have one voter less");
         let next =
             format!("start a new node with --part learner, or shrink the cluster with `mainstay cluster remove {old}`");
@@ -118,7 +118,7 @@ async fn take_over(global: &GlobalArgs, old: u64, new: u64) -> anyhow::Result<()
     let patient = connect::patient_client(global)?;
     let began = Instant::now();
     let attempt = async || {
-        if member(global, new).await?.1 == old {
+        if member(global, new).await?.primary == old {
             patient.switch_over(new).await?;
         }
         client.replace_member(old, new).await?;
@@ -145,13 +145,20 @@ pub(super) async fn spare_after(global: &GlobalArgs, SpareAfterArgs { time }: Sp
     })
 }
 
-/// Returns what the primary knows about a node, and the ID of the primary.
-async fn member(global: &GlobalArgs, node: u64) -> anyhow::Result<(Member, u64)> {
+/// What the primary knows about a node.
+struct KnownMember {
+    member: Member,
+    /// The ID of that primary.
+    primary: u64,
+}
+
+/// Returns what the primary knows about a node.
+async fn member(global: &GlobalArgs, node: u64) -> anyhow::Result<KnownMember> {
     let began = Instant::now();
     loop {
         let status = connect::primary_status(global).await?;
         match status.members.iter().find(|m| m.node_id == node) {
-            Some(member) => return Ok((member.clone(), status.node_id)),
+            Some(member) => return Ok(KnownMember { member: member.clone(), primary: status.node_id }),
             None if began.elapsed() >= JOIN_TIMEOUT => {
                 let what = format!("there is no node {node} in this cluster");
                 return Err(hint(what, "`mainstay cluster members` lists the nodes; start a new one with --join"));
@@ -166,7 +173,7 @@ async fn until_caught_up(global: &GlobalArgs, node: u64, wait: Duration) -> anyh
     let began = Instant::now();
     let mut has_told = false;
     loop {
-        let (member, primary) = member(global, node).await?;
+        let KnownMember { member, primary } = member(global, node).await?;
         if member.caught_up == Some(true) {
             return Ok(primary);
         }

@@ -22,19 +22,26 @@ pub(super) struct BulkWriter {
     is_acknowledged_early: Arc<AtomicBool>,
 }
 
+/// The result of one write.
+pub(super) struct BulkWritten {
+    pub(super) written: Written,
+    /// The numbers of the rewrites that were skipped, because their lease has ended.
+    pub(super) skipped: Vec<usize>,
+}
+
 impl BulkWriter {
     pub(super) fn new(client: Client, ack: AckLevel) -> Self {
         Self { client, ack, is_acknowledged_early: Arc::default() }
     }
 
-    pub(super) async fn write(&self, write: Write) -> Result<(Written, Vec<usize>), Error> {
+    pub(super) async fn write(&self, write: Write) -> Result<BulkWritten, Error> {
         let is_early = self.is_acknowledged_early.load(Ordering::Relaxed);
-        let done =
-            self.client.write_skipping(if is_early { write.replicated() } else { self.ack.apply(write) }).await?;
-        if done.0.level() == Level::Local && self.ack == AckLevel::Committed {
+        let write = if is_early { write.replicated() } else { self.ack.apply(write) };
+        let (written, skipped) = self.client.write_skipping(write).await?;
+        if written.level() == Level::Local && self.ack == AckLevel::Committed {
             self.is_acknowledged_early.store(true, Ordering::Relaxed);
         }
-        Ok(done)
+        Ok(BulkWritten { written, skipped })
     }
 
     /// Fails unless all acknowledged writes are as safe as the user has asked for.

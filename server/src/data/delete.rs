@@ -1,6 +1,8 @@
 //! `mainstay delete`: delete a key or a range of keys. Deleting a range needs a confirmation or
 //! `--yes`.
 
+use std::ops::RangeInclusive;
+
 use anyhow::Context;
 use clap::{ArgGroup, Args};
 use mainstay_client::{Client, Write, Written};
@@ -125,7 +127,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: DeleteArgs) -> anyhow::Result
     let written = match bulk.write(write).await {
         // A linked cluster keeps a tombstone for each key, and one write cannot have any number of them.
         Err(e) if is_range && e.code() == "LIMIT" => in_parts(&bulk, &args, range).await?.ok_or(e)?,
-        written => written?.0,
+        done => done?.written,
     };
     if is_range {
         bulk.confirm().await?;
@@ -138,12 +140,14 @@ struct Parts<'a> {
     args: &'a DeleteArgs,
     keys: u64,
     /// The LSNs of the first and the last part.
-    lsns: Option<(u64, u64)>,
+    lsns: Option<RangeInclusive<u64>>,
 }
 
 impl Drop for Parts<'_> {
     fn drop(&mut self) {
-        let Some((first, last)) = self.lsns else { return };
+        let Some(lsns) = &self.lsns else { return };
+        let first = *lsns.start();
+        let last = *lsns.end();
         output::eprint(format!(
             "deleted {} keys in several writes, from LSN {first} to LSN {last}, because one write cannot delete that many; \
              {} reverts all of them",
@@ -164,8 +168,10 @@ async fn in_parts(bulk: &BulkWriter, args: &DeleteArgs, mut rest: KeyRange) -> a
     let mut write = Write::new();
     while let Some(keys) = next_part(&bulk.client, &rest).await.with_context(|| partly(parts.keys))? {
         let part = keys.iter().fold(write, |write, key| write.delete(&key[..]));
-        let lsn = last.insert(bulk.write(part).await.with_context(|| partly(parts.keys))?.0).lsn;
-        parts.lsns = Some((parts.lsns.map_or(lsn, |(first, _)| first), lsn));
+        let written = bulk.write(part).await.with_context(|| partly(parts.keys))?.written;
+        let first_lsn = parts.lsns.as_ref().map_or(written.lsn, |lsns| *lsns.start());
+        parts.lsns = Some(first_lsn..=written.lsn);
+        last = Some(written);
         parts.keys += keys.len() as u64;
         rest.start = keys.into_iter().next_back().unwrap_or_default();
         write = Write::new().delete(&rest.start[..]);

@@ -76,17 +76,24 @@ fn is_zero(n: &u64) -> bool {
     *n == 0
 }
 
-fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
+/// Bytes in JSON: as text if they are UTF-8, and otherwise in Base64.
+#[derive(Default)]
+struct JsonBytes<'a> {
+    text: Option<&'a str>,
+    base64: Option<String>,
+}
+
+fn text_or_base64(bytes: &[u8]) -> JsonBytes<'_> {
     match std::str::from_utf8(bytes) {
-        Ok(text) => (Some(text), None),
-        Err(_) => (None, Some(base64(bytes))),
+        Ok(text) => JsonBytes { text: Some(text), base64: None },
+        Err(_) => JsonBytes { text: None, base64: Some(base64(bytes)) },
     }
 }
 
 impl<'a> Line<'a> {
     pub(crate) fn put(key: &'a [u8], value: &'a [u8], expiry_us: u64, metadata: &Metadata) -> Self {
-        let (key, key_base64) = text_or_base64(key);
-        let (value, value_base64) = text_or_base64(value);
+        let JsonBytes { text: key, base64: key_base64 } = text_or_base64(key);
+        let JsonBytes { text: value, base64: value_base64 } = text_or_base64(value);
         let lease = (metadata.lease != 0).then(|| metadata.lease.to_string());
         let metadata_base64 = (!metadata.fields.is_empty()).then(|| base64(&metadata.fields));
         Self { key, key_base64, value, value_base64, expiry_us, lease, metadata_base64, ..Self::default() }
@@ -94,8 +101,8 @@ impl<'a> Line<'a> {
 
     /// The delete of a key or, with `end`, of all keys from `key` up to but not including `end`.
     pub(crate) fn delete(key: &'a [u8], end: Option<&'a [u8]>) -> Self {
-        let (key, key_base64) = text_or_base64(key);
-        let (end, end_base64) = end.map(text_or_base64).unwrap_or_default();
+        let JsonBytes { text: key, base64: key_base64 } = text_or_base64(key);
+        let JsonBytes { text: end, base64: end_base64 } = end.map(text_or_base64).unwrap_or_default();
         Self { key, key_base64, end, end_base64, delete: true, ..Self::default() }
     }
 

@@ -45,7 +45,7 @@ impl PlannedNode {
 
 impl Setup {
     pub(super) fn new(args: InitArgs) -> anyhow::Result<Self> {
-        let (folder, absolute_folder) = new_folder(&args.folder)?;
+        let NewFolder { printed: folder, absolute: absolute_folder } = new_folder(&args.folder)?;
         let mut nodes = parse_nodes(&args.hosts)?;
         let is_on_one_machine = is_on_one_machine(&nodes)?;
         if let Some(witness) = &args.witness {
@@ -124,8 +124,14 @@ fn refuse(what: impl Into<String>, next: impl Into<String>) -> anyhow::Error {
     Hint { what: what.into(), next: next.into(), exit: Exit::Usage }.into()
 }
 
-/// Returns the path of the folder as it is printed, and its absolute path.
-fn new_folder(path: &Path) -> anyhow::Result<(String, String)> {
+/// The paths of the folder to create.
+struct NewFolder {
+    /// The path in the commands that are printed.
+    printed: String,
+    absolute: String,
+}
+
+fn new_folder(path: &Path) -> anyhow::Result<NewFolder> {
     let text = |path: &Path| {
         let text = path.to_str().filter(|text| !text.contains(char::is_control)).map(str::to_owned);
         text.ok_or_else(|| refuse(format!("{path:?} has characters that cannot be printed"), "choose another folder"))
@@ -153,7 +159,8 @@ fn new_folder(path: &Path) -> anyhow::Result<(String, String)> {
     }
     // The printed commands would take such a path for an option, or `scp` for a host.
     let is_ambiguous = path.is_relative() && (given.starts_with('-') || given.contains(':'));
-    Ok((if is_ambiguous { format!("./{given}") } else { given }, text(&absolute)?))
+    let printed = if is_ambiguous { format!("./{given}") } else { given };
+    Ok(NewFolder { printed, absolute: text(&absolute)? })
 }
 
 fn parse_nodes(hosts: &[String]) -> anyhow::Result<Vec<PlannedNode>> {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use clap::Args;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::inspect::{self, ManifestEdit, ManifestView, PlacedTable};
+use mainstay_engine::store::Identity;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
@@ -69,7 +70,6 @@ pub(super) fn run(format: OutputFormat, fs: &Arc<dyn Fs>, args: &ManifestArgs) -
             PathKind::Directory(dir) => inspect::state_files(fs, dir)?.identity,
             PathKind::File(_) => None,
         };
-        let identity = identity.map(|i| (i.cluster.to_string(), i.timeline.to_string()));
         state(format, &view, identity)?;
     }
     match view.finding {
@@ -150,13 +150,12 @@ struct Timeline {
     fork_lsn: u64,
 }
 
-fn state(format: OutputFormat, v: &ManifestView, identity: Option<(String, String)>) -> anyhow::Result<()> {
+fn state(format: OutputFormat, v: &ManifestView, identity: Option<Identity>) -> anyhow::Result<()> {
     let s = &v.state;
-    let (cluster, timeline) = identity.unzip();
     let state = State {
         file: v.path.display().to_string(),
-        cluster,
-        timeline,
+        cluster: identity.map(|identity| identity.cluster.to_string()),
+        timeline: identity.map(|identity| identity.timeline.to_string()),
         format: v.format,
         bytes: v.bytes,
         edits: v.edits,

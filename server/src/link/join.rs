@@ -162,6 +162,7 @@ fn read(file: &str) -> anyhow::Result<Invitation> {
 
 /// Finds an invitation in a text, which may also be the output of `link invite -o json`.
 fn parse(text: &str) -> Option<Invitation> {
-    let encoded = text.split_once(START)?.1.split(|c: char| c.is_whitespace() || c == '"').next()?;
+    let (_, rest) = text.split_once(START)?;
+    let encoded = rest.split(|c: char| c.is_whitespace() || c == '"').next()?;
     Invitation::decode(&unbase64(encoded)?[..]).ok().filter(|invitation| invitation.expires_us > 0)
 }

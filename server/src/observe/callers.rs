@@ -7,7 +7,7 @@ use mainstay_proto::v1::DiagnoseResponse;
 use mainstay_status::format::size;
 
 use crate::output;
-use crate::terminal::{Line, Tone};
+use crate::terminal::{Line, Span, Tone};
 
 /// Maximum number of callers on the screen.
 pub(super) const ROWS_MAX: usize = 8;
@@ -37,9 +37,11 @@ pub(super) fn rates(old: &Counters, new: &Counters, seconds: f64) -> Vec<(String
         }
     }
     let mut all: Vec<_> = all.into_iter().filter(|(_, used)| *used != CallerTotals::default()).collect();
-    let (requests, bytes) = all.iter().fold((1.0, 1.0), |sum, (_, u)| (sum.0 + u.requests, sum.1 + u.bytes));
+    // The sums begin at 1, so that no share divides by zero.
+    let requests = all.iter().fold(1.0, |sum, (_, used)| sum + used.requests);
+    let bytes = all.iter().fold(1.0, |sum, (_, used)| sum + used.bytes);
     let share = |u: &CallerTotals| u.requests / requests + u.bytes / bytes;
-    all.sort_by(|a, b| share(&b.1).total_cmp(&share(&a.1)));
+    all.sort_by(|(_, a), (_, b)| share(b).total_cmp(&share(a)));
     all
 }
 
@@ -58,7 +60,7 @@ pub(super) fn lines(rates: &[(String, CallerTotals)]) -> Vec<Line> {
         Some((_, used)) if used.refused > 0.0 => Tone::Bad,
         Some(_) => Tone::Plain,
     };
-    table.lines().enumerate().map(|(i, text)| vec![(tone(i), text.to_owned())]).chain([Line::new()]).collect()
+    table.lines().enumerate().map(|(i, text)| vec![Span::new(tone(i), text.to_owned())]).chain([Line::new()]).collect()
 }
 
 #[cfg(test)]
@@ -98,7 +100,8 @@ mod tests {
             node(3, &[("web", 7000, 7000)]),
         ]);
         let lines = lines(&rates(&old, &new, 2.0));
-        let words = |line: &Line| line.iter().flat_map(|(_, t)| t.split_whitespace()).collect::<Vec<_>>().join(" ");
+        let words =
+            |line: &Line| line.iter().flat_map(|span| span.text.split_whitespace()).collect::<Vec<_>>().join(" ");
         let rows: Vec<_> = lines.iter().skip(1).map(words).collect();
         assert_eq!(rows, ["nightly export 1 2.00 MiB 0 0", "web 12 120 B 0 0", ""]);
     }

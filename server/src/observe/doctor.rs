@@ -343,7 +343,7 @@ fn certificate(files: &TlsFiles) -> Finding {
         Ok(tls) => {
             let expires = tls.expires();
             let soon = Timestamp::now() + CERTIFICATE_WARNING;
-            let pem = read(&files.cert).ok().and_then(|pem| Some(parse_x509_pem(&pem).ok()?.1.contents));
+            let pem = read(&files.cert).ok().and_then(|pem| parse_x509_pem(&pem).ok().map(|(_, first)| first.contents));
             let mut hosts = host_names(&pem.unwrap_or_default());
             hosts.retain(|host| host != mainstay_client::Tls::NODE_NAME);
             let hosts = if hosts.is_empty() {

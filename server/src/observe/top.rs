@@ -24,7 +24,7 @@ use super::traffic::{self, ClusterTraffic};
 use crate::failure::usage;
 use crate::notation::Notation;
 use crate::output::OutputFormat;
-use crate::terminal::{Line, Terminal, Tone, is_interactive};
+use crate::terminal::{Line, Span, Terminal, Tone, is_interactive};
 use crate::{GlobalArgs, connect, output};
 
 /// Time between two requests to the nodes.
@@ -60,8 +60,7 @@ enum Page {
 #[derive(Debug, Default)]
 struct State {
     answers: Vec<EndpointResponse>,
-    /// What clients do: a name, the requests per second, and half and 99 % of their durations in seconds.
-    load: Vec<(&'static str, f64, Option<[f64; 2]>)>,
+    load: Vec<Load>,
     /// What each caller uses per second, the busiest first.
     callers: Vec<(String, CallerTotals)>,
     traffic: ClusterTraffic,
@@ -108,9 +107,47 @@ async fn print_json(global: &GlobalArgs, separator: &str) -> anyhow::Result<Exit
     Ok(if missing.is_empty() { Exit::Ok } else { Exit::Warnings })
 }
 
+/// What clients do with one kind of request.
+#[derive(Debug)]
+struct Load {
+    name: &'static str,
+    /// Requests per second.
+    rate: f64,
+    /// See [`Requests::durations`].
+    durations: Option<[f64; 2]>,
+}
+
+#[derive(Debug, PartialEq)]
+struct Requests {
+    count: f64,
+    /// The bounds of the buckets that contain half and 99 % of the requests, in seconds. `None` if there was no request.
+    durations: Option<[f64; 2]>,
+}
+
+/// The histograms of all nodes at one moment.
+struct Reading {
+    at: Instant,
+    writes: Histogram,
+    reads: Histogram,
+}
+
+impl Reading {
+    fn seconds_since(&self, before: &Self) -> f64 {
+        (self.at - before.at).as_secs_f64()
+    }
+
+    fn load_since(&self, before: &Self) -> [Load; 2] {
+        let load = |name, old, new| {
+            let Requests { count, durations } = difference(old, new);
+            Load { name, rate: count / self.seconds_since(before), durations }
+        };
+        [load("writes", &before.writes, &self.writes), load("reads", &before.reads, &self.reads)]
+    }
+}
+
 /// Keeps the state up to date.
 async fn follow(client: Client, separator: String, state: watch::Sender<State>) {
-    let mut before: Option<(Instant, [Histogram; 2])> = None;
+    let mut before: Option<Reading> = None;
     let mut counters = callers::Counters::new();
     let mut may_read_keys = true;
     loop {
@@ -122,17 +159,11 @@ async fn follow(client: Client, separator: String, state: watch::Sender<State>) 
         // Each refusal is an entry in the audit log.
         may_read_keys &= !traffic.missing.iter().any(|(_, error)| error.kind() == ErrorKind::PermissionDenied);
         let details: Vec<DiagnoseResponse> = details.into_iter().flatten().collect();
-        let now = (Instant::now(), ["write", "get"].map(|operation| histogram(&details, operation)));
-        let load = before.iter().flat_map(|(at, old)| {
-            let seconds = (now.0 - *at).as_secs_f64();
-            ["writes", "reads"].into_iter().zip(old.iter().zip(&now.1)).map(move |(name, (old, new))| {
-                let (count, durations) = difference(old, new);
-                (name, count / seconds, durations)
-            })
-        });
-        let load = load.collect();
+        let now =
+            Reading { at: Instant::now(), writes: histogram(&details, "write"), reads: histogram(&details, "get") };
+        let load = before.iter().flat_map(|before| now.load_since(before)).collect();
         let old = std::mem::replace(&mut counters, callers::counters(&details));
-        let callers = callers::rates(&old, &counters, before.map_or(1.0, |(at, _)| (now.0 - at).as_secs_f64()));
+        let callers = callers::rates(&old, &counters, before.map_or(1.0, |before| now.seconds_since(&before)));
         before = Some(now);
         state.send_replace(State { answers, load, callers, traffic, events: events(&details) });
         tokio::time::sleep(ASK_EVERY).await;
@@ -151,15 +182,14 @@ fn histogram(nodes: &[DiagnoseResponse], operation: &str) -> Histogram {
     all
 }
 
-/// Returns the number of requests between two histograms, and the bounds of the buckets that contain half and 99 % of
-/// them.
-fn difference(old: &Histogram, new: &Histogram) -> (f64, Option<[f64; 2]>) {
+/// Returns the requests between two histograms.
+fn difference(old: &Histogram, new: &Histogram) -> Requests {
     let before = |bound: f64| old.iter().find(|(b, _)| *b == bound).map_or(0.0, |(_, n)| *n);
     // A node that was restarted, or that does not answer now, makes the sum smaller.
     let counts: Histogram = new.iter().map(|(bound, n)| (*bound, (n - before(*bound)).max(0.0))).collect();
     let total = counts.last().map_or(0.0, |(_, n)| *n);
     let within = |part: f64| counts.iter().find(|(_, n)| *n >= total * part).map_or(f64::INFINITY, |(bound, _)| *bound);
-    (total, (total > 0.0).then(|| [within(0.5), within(0.99)]))
+    Requests { count: total, durations: (total > 0.0).then(|| [within(0.5), within(0.99)]) }
 }
 
 /// Returns the events of all nodes in the order in which they happened.
@@ -171,7 +201,7 @@ fn events(nodes: &[DiagnoseResponse]) -> Vec<Event> {
 }
 
 fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
-    let quiet = |text: &str| vec![(Tone::Quiet, text.to_owned())];
+    let quiet = |text: &str| vec![Span::new(Tone::Quiet, text.to_owned())];
     if state.answers.is_empty() {
         return vec![quiet("asking the nodes…")];
     }
@@ -219,7 +249,9 @@ fn lines(state: &State, page: Page, columns: usize, rows: usize) -> Vec<Line> {
     out.push(
         hints
             .iter()
-            .flat_map(|(key, what)| [(Tone::Strong, (*key).to_owned()), (Tone::Quiet, format!(" {what}   "))])
+            .flat_map(|(key, what)| {
+                [Span::new(Tone::Strong, (*key).to_owned()), Span::new(Tone::Quiet, format!(" {what}   "))]
+            })
             .collect(),
     );
     out
@@ -234,8 +266,8 @@ fn share(wanted: [usize; 4], mut room: usize) -> [usize; 4] {
         // A table also has a head and an empty line.
         let lines = if rows[turn] == 0 && turn < 3 { 3 } else { 1 };
         if rows[turn] < wanted[turn] && lines <= room {
-            rows[turn] = rows[turn] + 1;
-            room = room - lines;
+            rows[turn] += 1;
+            room -= lines;
         }
     }
     rows
@@ -244,18 +276,19 @@ fn share(wanted: [usize; 4], mut room: usize) -> [usize; 4] {
 /// Returns the verdict, the nodes and their load.
 fn cluster(state: &State) -> Vec<Line> {
     let overview = ClusterOverview::new(&state.answers);
-    let plain = |text: String| vec![(Tone::Plain, text)];
+    let plain = |text: String| vec![Span::new(Tone::Plain, text)];
     let [survival, loss] = &overview.sentences;
     let is_safe = overview.verdict == Verdict::Ok;
-    let mut out = vec![vec![(if is_safe { Tone::Good } else { Tone::Bad }, survival.clone())], plain(loss.clone())];
+    let mut out =
+        vec![vec![Span::new(if is_safe { Tone::Good } else { Tone::Bad }, survival.clone())], plain(loss.clone())];
     out.extend(overview.zones.sentences.iter().cloned().map(plain));
     out.extend(overview.link_sentences().cloned().map(plain));
-    out.extend(overview.notes().map(|text| vec![(Tone::Quiet, format!("note: {text}"))]));
-    out.extend(overview.attention.iter().map(|text| vec![(Tone::Bad, format!("attention: {text}"))]));
+    out.extend(overview.notes().map(|text| vec![Span::new(Tone::Quiet, format!("note: {text}"))]));
+    out.extend(overview.attention.iter().map(|text| vec![Span::new(Tone::Bad, format!("attention: {text}"))]));
     out.push(Line::new());
     out.extend(nodes(&overview.nodes));
     out.push(Line::new());
-    out.extend(state.load.iter().map(|(name, rate, durations)| {
+    out.extend(state.load.iter().map(|Load { name, rate, durations }| {
         let ms =
             |seconds: f64| if seconds.is_finite() { format!("{:.1} ms", seconds * 1e3) } else { "8 s or more".into() };
         let durations = durations
@@ -278,7 +311,7 @@ fn nodes(nodes: &[NodeRow]) -> Vec<Line> {
         Some(node) if Role::from(node.role.as_str()) == Role::Primary => Tone::Good,
         Some(_) => Tone::Plain,
     };
-    table.lines().enumerate().map(|(i, text)| vec![(tone(i), text.to_owned())]).collect()
+    table.lines().enumerate().map(|(i, text)| vec![Span::new(tone(i), text.to_owned())]).collect()
 }
 
 fn event(event: &Event) -> Line {
@@ -286,7 +319,7 @@ fn event(event: &Event) -> Line {
     let at = time::utc(event.time_us);
     // The time of the day, without the date and fractions of a second.
     let at = at.split('T').nth(1).and_then(|t| t.get(..8)).unwrap_or(&at);
-    vec![(Tone::Quiet, format!("{at}  node {}  ", event.node)), (tone, event.text.clone())]
+    vec![Span::new(Tone::Quiet, format!("{at}  node {}  ", event.node)), Span::new(tone, event.text.clone())]
 }
 
 #[cfg(test)]
@@ -307,9 +340,9 @@ mod tests {
     fn load_is_the_difference_between_two_moments() {
         let before = histogram(&[node([10, 10, 10]), node([0, 0, 0])], "write");
         let now = histogram(&[node([60, 109, 109]), node([0, 0, 1])], "write");
-        assert_eq!(difference(&before, &now), (100.0, Some([0.001, 0.1])));
-        assert_eq!(difference(&now, &now), (0.0, None));
-        assert_eq!(difference(&now, &before), (0.0, None), "a node was restarted");
+        assert_eq!(difference(&before, &now), Requests { count: 100.0, durations: Some([0.001, 0.1]) });
+        assert_eq!(difference(&now, &now), Requests { count: 0.0, durations: None });
+        assert_eq!(difference(&now, &before), Requests { count: 0.0, durations: None }, "a node was restarted");
         assert!(histogram(&[node([1, 1, 1])], "get").is_empty());
     }
 
@@ -329,7 +362,7 @@ mod tests {
         let traffic = ClusterTraffic { merged: Some(TrafficResponse { busiest, slow_requests }), missing: Vec::new() };
         let state = State { answers: vec![node(1)], callers: vec![Default::default(); 8], traffic, ..State::default() };
         let lines = lines(&state, Page::Overview, 80, 24);
-        let text: Vec<String> = lines.iter().map(|l| l.iter().map(|(_, t)| t.as_str()).collect()).collect();
+        let text: Vec<String> = lines.iter().map(|l| l.iter().map(|span| span.text.as_str()).collect()).collect();
         let rows = |end: &str| {
             text.iter().filter(|row| row.ends_with(end) && row.contains(":54321") && row.chars().count() <= 80).count()
         };
@@ -349,12 +382,12 @@ mod tests {
         };
         let state = State {
             answers: vec![("a:1".into(), Ok(status))],
-            load: vec![("writes", 12.4, Some([0.001, f64::INFINITY]))],
+            load: vec![Load { name: "writes", rate: 12.4, durations: Some([0.001, f64::INFINITY]) }],
             events: (0..50).map(happened).collect(),
             ..State::default()
         };
         let lines = lines(&state, Page::Overview, 80, 20);
-        let text: Vec<String> = lines.iter().map(|l| l.iter().map(|(_, t)| t.as_str()).collect()).collect();
+        let text: Vec<String> = lines.iter().map(|l| l.iter().map(|span| span.text.as_str()).collect()).collect();
         assert_eq!(lines.len(), 20, "{text:#?}");
         assert!(text[0].starts_with("Survives no node failure now"), "{text:#?}");
         assert!(

@@ -8,7 +8,7 @@ use mainstay_status::format::size::{bytes, millis};
 use mainstay_status::format::text::escaped;
 
 use crate::output;
-use crate::terminal::{Line, Tone};
+use crate::terminal::{Line, Span, Tone};
 
 /// A key is not shortened to fewer characters.
 const KEY_WIDTH_MIN: usize = 16;
@@ -64,7 +64,8 @@ fn table(head: &[&str], optional: &[&str], rows: Vec<Vec<String>>, columns: usiz
     };
     let table =
         output::table(&Vec::from_iter([&0].into_iter().chain(&shown).map(|n| head[*n])), rows.iter().map(cells));
-    let line = |(i, text): (usize, &str)| vec![(if i == 0 { Tone::Quiet } else { Tone::Plain }, text.to_owned())];
+    let line =
+        |(i, text): (usize, &str)| vec![Span::new(if i == 0 { Tone::Quiet } else { Tone::Plain }, text.to_owned())];
     table.lines().enumerate().map(line).chain([Line::new()]).collect()
 }
 

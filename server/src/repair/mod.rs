@@ -259,7 +259,7 @@ pub(crate) fn print(global: &GlobalArgs, report: &DamageReport) -> anyhow::Resul
 pub(crate) async fn scrub(global: &GlobalArgs, args: ScrubArgs) -> anyhow::Result<Exit> {
     let client = connect::client(global)?;
     let mut nodes = Vec::new();
-    let (reachable, silent) = nodes_of(global, &client, args.node).await?;
+    let ChosenNodes { reachable, silent } = nodes_of(global, &client, args.node).await?;
     for (addr, status) in reachable {
         let mut read = ScrubCoverage::default();
         if let Err(e) = read_all(&client, &addr, status.node_id, args.rate, &mut read).await {
@@ -337,15 +337,18 @@ fn node(addr: &str, status: &StatusResponse, read: Option<ScrubCoverage>, found:
     NodeDamage { node: Some(status.node_id), addr: addr.to_owned(), read, tables, other: found.log.clone(), next: None }
 }
 
-/// Returns the given node, or all endpoints that answer and may have data; and the endpoints that do not answer.
-async fn nodes_of(
-    global: &GlobalArgs,
-    client: &Client,
-    node: Option<String>,
-) -> anyhow::Result<(Vec<(String, StatusResponse)>, Vec<String>)> {
+struct ChosenNodes {
+    /// The status of each node, by its address.
+    reachable: Vec<(String, StatusResponse)>,
+    /// The endpoints that do not answer.
+    silent: Vec<String>,
+}
+
+/// Returns the given node, or all endpoints that answer and may have data.
+async fn nodes_of(global: &GlobalArgs, client: &Client, node: Option<String>) -> anyhow::Result<ChosenNodes> {
     if let Some(addr) = node {
         let status = client.status(&addr).await?;
-        return Ok((vec![(addr, status)], Vec::new()));
+        return Ok(ChosenNodes { reachable: vec![(addr, status)], silent: Vec::new() });
     }
     let mut all = Vec::new();
     let mut silent = Vec::new();
@@ -362,7 +365,7 @@ async fn nodes_of(
     if all.iter().any(|(_, status)| status.role() != Role::Witness) {
         all.retain(|(_, status)| status.role() != Role::Witness);
     }
-    Ok((all, silent))
+    Ok(ChosenNodes { reachable: all, silent })
 }
 
 pub(crate) async fn repair(global: &GlobalArgs, args: RepairArgs) -> anyhow::Result<Exit> {
@@ -381,7 +384,7 @@ pub(crate) async fn repair(global: &GlobalArgs, args: RepairArgs) -> anyhow::Res
     }
     let only = args.table.or(from.as_ref().map(|c| c.id));
     let client = connect::client(global)?;
-    let (reachable, mut silent) = nodes_of(global, &client, args.node).await?;
+    let ChosenNodes { reachable, mut silent } = nodes_of(global, &client, args.node).await?;
     let mut nodes = Vec::new();
     for (addr, status) in &reachable {
         let found = match client.damage(addr).await {
@@ -406,7 +409,7 @@ pub(crate) async fn repair(global: &GlobalArgs, args: RepairArgs) -> anyhow::Res
                 Err(e) => table.error = Some(e.to_string()),
             }
         }
-        nodes.push((addr, status, damage));
+        nodes.push(RepairedNode { addr, status, damage });
     }
     let nodes = with_advice(nodes);
     if let Some(id) = only.filter(|_| nodes.iter().all(|n| n.tables.is_empty())) {
@@ -442,15 +445,22 @@ fn exit_code(report: &DamageReport, dry_run: bool) -> anyhow::Result<Exit> {
     .into())
 }
 
+/// A node after the attempt to repair it.
+struct RepairedNode<'a> {
+    addr: &'a str,
+    status: &'a StatusResponse,
+    damage: NodeDamage,
+}
+
 /// Adds advice to the nodes whose damage remains.
-fn with_advice(nodes: Vec<(&String, &StatusResponse, NodeDamage)>) -> Vec<NodeDamage> {
-    let damaged: Vec<_> = nodes.iter().filter(|(.., node)| node.damaged()).map(|(_, s, _)| s.node_id).collect();
+fn with_advice(nodes: Vec<RepairedNode<'_>>) -> Vec<NodeDamage> {
+    let damaged: Vec<_> = nodes.iter().filter(|node| node.damage.damaged()).map(|node| node.status.node_id).collect();
     // The primary knows most about the backups.
-    let archive =
-        nodes.iter().max_by_key(|(_, s, _)| s.role() == Role::Primary).and_then(|(_, s, _)| s.archive.as_ref());
-    let advise = |(addr, status, node): (&String, _, NodeDamage)| NodeDamage {
-        next: node.damaged().then(|| next_step(addr, status, &node, &damaged, archive)),
-        ..node
+    let best_informed = nodes.iter().map(|node| node.status).max_by_key(|status| status.role() == Role::Primary);
+    let archive = best_informed.and_then(|status| status.archive.as_ref());
+    let advise = |RepairedNode { addr, status, damage }| NodeDamage {
+        next: damage.damaged().then(|| next_step(addr, status, &damage, &damaged, archive)),
+        ..damage
     };
     nodes.into_iter().map(advise).collect()
 }

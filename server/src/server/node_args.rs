@@ -12,8 +12,15 @@ use crate::failure::usage;
 #[derive(Clone, Debug, Default)]
 pub struct NodeArgs {
     common: CommonArgs,
-    /// The keys and the flags that were given, and their values.
-    given: Vec<(&'static str, &'static str, String)>,
+    given: Vec<GivenFlag>,
+}
+
+/// A flag on the command line, with the key of the configuration that it sets.
+#[derive(Clone, Debug)]
+struct GivenFlag {
+    key: &'static str,
+    flag: &'static str,
+    value: String,
 }
 
 /// The flags that do not belong to one key.
@@ -62,7 +69,7 @@ impl FromArgMatches for NodeArgs {
                 Some(_) => matches.get_one::<String>(key.path).cloned(),
                 None => matches.get_flag(key.path).then(|| "true".to_owned()),
             };
-            Some((key.path, flag.name, value?))
+            value.map(|value| GivenFlag { key: key.path, flag: flag.name, value })
         };
         let given = KEYS.iter().filter_map(value).collect();
         Ok(Self { common: CommonArgs::from_arg_matches(matches)?, given })
@@ -95,7 +102,7 @@ impl NodeArgs {
             let (key, value) = pair.split_once('=').ok_or_else(malformed)?;
             layers.set(key.trim(), value.to_owned(), ValueOrigin::Flag("--set".to_owned()))?;
         }
-        for (key, flag, value) in self.given {
+        for GivenFlag { key, flag, value } in self.given {
             layers.set(key, value, ValueOrigin::Flag(format!("--{flag}")))?;
         }
         let files = [

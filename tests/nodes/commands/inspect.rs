@@ -215,9 +215,9 @@ fn the_blocks_of_a_table_are_whole_in_json() {
     for (n, block) in blocks.iter().enumerate() {
         assert_eq!((&block["number"], &block["offset"]), (&n.into(), &at.into()));
         let count = |field: &str| block[field].as_u64().unwrap();
-        at = at + count("bytes");
-        raw = raw + count("raw_bytes");
-        entries = entries + count("entries");
+        at += count("bytes");
+        raw += count("raw_bytes");
+        entries += count("entries");
         assert!(block["codec"] == "lz4" || block["codec"] == "raw", "{block}");
         let separator = block["separator"].as_str().unwrap();
         assert!(separator.starts_with("user:") && separator > up_to.as_str(), "{separator} after {up_to}");

@@ -92,6 +92,12 @@ pub(crate) async fn run(global: &GlobalArgs, args: HistoryArgs) -> anyhow::Resul
     Ok(Exit::NotFound)
 }
 
+struct FoundChanges {
+    listing: Listing,
+    /// The time before which changes may be missing.
+    cut_at_us: Option<u64>,
+}
+
 struct Request<'a> {
     args: &'a HistoryArgs,
     format: OutputFormat,
@@ -139,7 +145,7 @@ impl Request<'_> {
 
     /// Returns whether there was any change.
     async fn print_changes(&self) -> anyhow::Result<bool> {
-        let (listing, cut_at_us) = match self.args.until {
+        let FoundChanges { listing, cut_at_us } = match self.args.until {
             Some(_) => self.changes_in_log(self.last_lsn().await?, self.args.limit as usize).await?,
             None => self.newest_changes().await?,
         };
@@ -159,16 +165,17 @@ impl Request<'_> {
         Ok(!listing.changes.is_empty())
     }
 
-    /// Returns the changes up to an LSN, and the time before which changes may be missing.
-    async fn changes_in_log(&self, last_lsn: u64, limit: usize) -> anyhow::Result<(Listing, Option<u64>)> {
+    /// Returns the changes up to an LSN.
+    async fn changes_in_log(&self, last_lsn: u64, limit: usize) -> anyhow::Result<FoundChanges> {
         let Start { after_lsn, cut_at_us } = self.past.start_of(self.since_us()).await?;
         let query =
             Query { range: self.range, first_lsn: after_lsn + 1, last_lsn, limit, groups_deletes: self.groups_deletes };
-        Ok((listing::list(self.past, &query).await?, cut_at_us))
+        let listing = listing::list(self.past, &query).await?;
+        Ok(FoundChanges { listing, cut_at_us })
     }
 
     /// Like [`Request::changes_in_log`], up to now. It reads the log only for the time before the cluster's history of keys.
-    async fn newest_changes(&self) -> anyhow::Result<(Listing, Option<u64>)> {
+    async fn newest_changes(&self) -> anyhow::Result<FoundChanges> {
         let since_us = self.since_us();
         let mut wanted = History::range(&self.range.start[..], self.range.end.encoded()).limit(self.args.limit);
         // Any start leaves out the changes that are so old that their time is forgotten.
@@ -183,17 +190,18 @@ impl Request<'_> {
         let mut newest = Listing { changes: found.changes.into_iter().rev().collect(), more: found.more };
         let is_full = newest.more && newest.changes.front().is_some_and(|oldest| oldest.commit_ts_us > floor_us);
         if floor_us < since_us || floor_us == 0 || is_full {
-            return Ok((newest, None));
+            return Ok(FoundChanges { listing: newest, cut_at_us: None });
         }
         if since_us == 0 || !self.past.has_archive().await? {
-            return Ok((newest, Some(floor_us)));
+            return Ok(FoundChanges { listing: newest, cut_at_us: Some(floor_us) });
         }
         // Of the changes up to that time, the cluster has only some.
         newest.changes.retain(|change| change.commit_ts_us > floor_us);
         let limit = self.args.limit as usize - newest.changes.len();
-        let (mut all, cut_at_us) = self.changes_in_log(self.past.lsn_at(floor_us).await?, limit).await?;
-        all.changes.append(&mut newest.changes);
-        Ok((all, cut_at_us))
+        let floor_lsn = self.past.lsn_at(floor_us).await?;
+        let mut all = self.changes_in_log(floor_lsn, limit).await?;
+        all.listing.changes.append(&mut newest.changes);
+        Ok(all)
     }
 }
 

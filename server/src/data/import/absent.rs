@@ -7,15 +7,23 @@ use mainstay_client::{Condition, Error, ReadOptions, Write, Written};
 
 use super::quota::RetryQueue;
 use super::record::{Operation, OperationKind};
-use crate::data::bulk::BulkWriter;
+use crate::data::bulk::{BulkWriter, BulkWritten};
 
-/// Writes the puts whose keys do not exist, and leaves out all deletes. Returns the write, the number of puts in it, and how
-/// many of those were skipped because their lease has ended.
+#[derive(Default)]
+pub(super) struct AbsentWritten {
+    pub(super) written: Written,
+    /// Number of puts in the write.
+    pub(super) puts: usize,
+    /// How many of those puts were skipped, because their lease has ended.
+    pub(super) lease_ended: usize,
+}
+
+/// Writes the puts whose keys do not exist, and leaves out all deletes.
 pub(super) async fn write(
     bulk: &BulkWriter,
     queue: &RetryQueue,
     mut puts: Vec<Operation>,
-) -> Result<(Written, usize, usize), Error> {
+) -> Result<AbsentWritten, Error> {
     puts.retain(|operation| matches!(operation.kind, OperationKind::Put { .. }));
     let mut is_read = false;
     while !puts.is_empty() {
@@ -26,7 +34,9 @@ pub(super) async fn write(
             }
         }
         let error = match queue.write(bulk, write).await {
-            Ok((written, skipped)) => return Ok((written, puts.len(), skipped.len())),
+            Ok(BulkWritten { written, skipped }) => {
+                return Ok(AbsentWritten { written, puts: puts.len(), lease_ended: skipped.len() });
+            }
             Err(error) => error,
         };
         let Some(current) = error.current().filter(|current| current.condition < puts.len()) else { return Err(error) };
@@ -40,5 +50,5 @@ pub(super) async fn write(
             puts.retain(|put| !found.contains(&put.key));
         }
     }
-    Ok((Written::default(), 0, 0))
+    Ok(AbsentWritten::default())
 }

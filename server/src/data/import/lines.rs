@@ -35,12 +35,18 @@ pub(super) struct LineReader {
     cr_ends_line: Option<bool>,
 }
 
+pub(super) struct OpenedInput {
+    pub(super) lines: LineReader,
+    /// The size of the file, or 0 if it is unknown.
+    pub(super) total_bytes: u64,
+}
+
 impl LineReader {
-    /// Opens a file, or stdin for `-`. Also returns its size, or 0 if unknown. `consumed` counts the bytes read.
+    /// Opens a file, or stdin for `-`. `consumed` counts the bytes read.
     #[expect(clippy::disallowed_methods, reason = "a file of the user, not of a store")]
-    pub(super) fn open(file: &Path, consumed: Arc<AtomicU64>) -> anyhow::Result<(Self, u64)> {
+    pub(super) fn open(file: &Path, consumed: Arc<AtomicU64>) -> anyhow::Result<OpenedInput> {
         let path = file.to_string_lossy();
-        let (raw, total): (Input, u64) = if path == "-" {
+        let (raw, total_bytes): (Input, u64) = if path == "-" {
             (Box::new(io::stdin()), 0)
         } else {
             let file = std::fs::File::open(file).with_context(|| format!("cannot open {path}"))?;
@@ -48,7 +54,8 @@ impl LineReader {
             (Box::new(file), total)
         };
         let lines = Self::new(Box::new(CountingReader { inner: raw, count: consumed }), path.ends_with(".zst"));
-        Ok((lines.with_context(|| format!("cannot read {path}"))?, total))
+        let lines = lines.with_context(|| format!("cannot read {path}"))?;
+        Ok(OpenedInput { lines, total_bytes })
     }
 
     pub(super) fn new(mut raw: Input, is_zstd: bool) -> io::Result<Self> {

@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::quota::RetryQueue;
 use super::record::{Operation, OperationKind};
-use crate::data::bulk::BulkWriter;
+use crate::data::bulk::{BulkWriter, BulkWritten};
 
 /// Maximum memory for later deletes, and what each costs besides its keys.
 const DELETES_BYTES_MAX: usize = 256 << 20;
@@ -57,11 +57,18 @@ struct LaterDeletes {
     keys: Option<KeyMap<()>>,
 }
 
+/// The cluster before the first write of an import.
+struct ImportStart {
+    /// The ID of the cluster.
+    cluster: String,
+    /// Its last LSN.
+    lsn: u64,
+}
+
 /// Decides about the lost writes of one import.
 pub(super) struct LostWriteJudge {
     bulk: BulkWriter,
-    /// The ID of the cluster, and its last LSN before the first write of this import.
-    start: OnceCell<(String, u64)>,
+    start: OnceCell<ImportStart>,
     deletes: Mutex<Option<LaterDeletes>>,
     /// The writes of this import, which do not count as changes.
     own: parking_lot::Mutex<HashSet<u64>>,
@@ -95,7 +102,7 @@ impl LostWriteJudge {
         let write = states.into_iter().fold(Write::new(), |write, state| write.condition(state.condition));
         let write = operations.iter().cloned().fold(write, |write, operation| operation.add_to(write));
         match queue.write(&self.bulk, write).await {
-            Ok((written, skipped)) => {
+            Ok(BulkWritten { written, skipped }) => {
                 self.own.lock().insert(written.lsn);
                 let puts: Vec<_> =
                     operations.iter().filter(|put| matches!(put.kind, OperationKind::Put { .. })).collect();
@@ -128,18 +135,18 @@ impl LostWriteJudge {
 
     /// Returns the last record before the changes that a lost write must not replace.
     async fn kept_lsn(&self, lost: &LostWrite) -> Result<u64, Error> {
-        let (cluster, _) = self.start().await?;
+        let cluster = &self.start().await?.cluster;
         // The LSNs of another cluster say nothing about this one, so everything here counts as a change.
         Ok(if *cluster == lost.cluster { lost.kept_lsn } else { 0 })
     }
 
-    async fn start(&self) -> Result<&(String, u64), Error> {
+    async fn start(&self) -> Result<&ImportStart, Error> {
         let client = &self.bulk.client;
         let ask = async || {
             let lsn = client.lsn_at(0).await?;
             let answers = mainstay_status::ask(client).await;
             let cluster = mainstay_status::primary(&answers).map(|(_, status)| status.cluster_id.clone());
-            Ok((cluster.unwrap_or_default(), lsn))
+            Ok(ImportStart { cluster: cluster.unwrap_or_default(), lsn })
         };
         self.start.get_or_try_init(ask).await
     }
@@ -192,10 +199,11 @@ impl LostWriteJudge {
         // The writes of one failover follow each other, so the log is read once for each.
         let deletes = match known.take().filter(|deletes| deletes.after == kept_lsn) {
             Some(deletes) => deletes,
-            None => LaterDeletes {
-                after: kept_lsn,
-                keys: deleted_keys(&self.bulk.client, kept_lsn, self.start().await?.1).await?,
-            },
+            None => {
+                let last = self.start().await?.lsn;
+                let keys = deleted_keys(&self.bulk.client, kept_lsn, last).await?;
+                LaterDeletes { after: kept_lsn, keys }
+            }
         };
         Ok(match &known.insert(deletes).keys {
             Some(keys) => keys.contains_key(&KeyBound::Key(key.to_vec())).then_some(CHANGED),

@@ -33,7 +33,7 @@ use mainstay_tasks::spawn_blocking;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::bulk::BulkWriter;
+use super::bulk::{BulkWriter, BulkWritten};
 use super::clock::ClusterClock;
 use super::put::AckLevel;
 use crate::backup::parse_rate;
@@ -183,7 +183,7 @@ impl Sender {
 
     async fn send_all(&self, operations: Vec<Operation>, tally: &mut Tally) -> Result<Written, Error> {
         let write = operations.into_iter().fold(Write::new(), |write, operation| operation.add_to(write));
-        let (written, skipped) = self.queue.write(&self.bulk, write).await?;
+        let BulkWritten { written, skipped } = self.queue.write(&self.bulk, write).await?;
         tally.lease_ended = skipped.len() as u64;
         tally.records = tally.records.saturating_sub(tally.lease_ended);
         Ok(written)
@@ -199,7 +199,8 @@ impl Sender {
             Some(lost) => self.lost.without_deleted(lost, operations).await?,
             None => operations,
         };
-        let (written, puts, lease_ended) = absent::write(&self.bulk, &self.queue, operations).await?;
+        let absent::AbsentWritten { written, puts, lease_ended } =
+            absent::write(&self.bulk, &self.queue, operations).await?;
         tally.left_out = tally.records.saturating_sub(puts as u64);
         tally.lease_ended = lease_ended as u64;
         tally.records = puts.saturating_sub(lease_ended) as u64;
@@ -240,7 +241,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result
     let bulk = BulkWriter::new(connect::client(global)?, args.ack);
     let queue = Arc::new(RetryQueue::default());
     let consumed = Arc::new(AtomicU64::new(0));
-    let (lines, total) = LineReader::open(&file, Arc::clone(&consumed))?;
+    let lines::OpenedInput { lines, total_bytes } = LineReader::open(&file, Arc::clone(&consumed))?;
     let reader = BatchReader {
         lines,
         columns: args.columns,
@@ -250,7 +251,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result
     };
     let (tx, rx) = mpsc::channel(1);
     let reading = spawn_blocking(move || reader.run(&tx));
-    let mut progress = Progress::bytes("import", total);
+    let mut progress = Progress::bytes("import", total_bytes);
     let input = ReceiverStream::new(rx).then(move |batch: Result<Batch, _>| {
         let rate_limiter = rate_limiter.clone();
         async move {
@@ -261,8 +262,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result
     let lost = LostWriteJudge::new(bulk.clone());
     let sender = Sender { bulk: bulk.clone(), queue, lost, if_absent, dry_run };
     let import = Import { sender, parallel: usize::from(args.parallel), input: input.boxed() };
-    let (tally, failure) =
-        import.run(|t| progress.update(consumed.load(Ordering::Relaxed), total, || counted(t.records, "record"))).await;
+    let (tally, failure) = import
+        .run(|t| progress.update(consumed.load(Ordering::Relaxed), total_bytes, || counted(t.records, "record")))
+        .await;
     progress.clear();
     // After another failure, waiting would hardly succeed, but the message must not count writes that are in doubt.
     match failure {

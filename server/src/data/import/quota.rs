@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use mainstay_client::{Error, ErrorClass, Write, Written};
+use mainstay_client::{Error, ErrorClass, Write};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::data::bulk::BulkWriter;
+use crate::data::bulk::{BulkWriter, BulkWritten};
 
 /// Maximum time for which the first batch in the queue is sent again.
 const PATIENCE: Duration = Duration::from_secs(600);
@@ -29,7 +29,7 @@ pub(super) struct RetryQueue {
 
 impl RetryQueue {
     /// Like [`BulkWriter::write`], but waits for the quota.
-    pub(super) async fn write(&self, bulk: &BulkWriter, write: Write) -> Result<(Written, Vec<usize>), Error> {
+    pub(super) async fn write(&self, bulk: &BulkWriter, write: Write) -> Result<BulkWritten, Error> {
         self.send(|| bulk.write(write.clone())).await
     }
 

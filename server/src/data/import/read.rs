@@ -34,6 +34,12 @@ pub(super) struct BatchReader {
     pub(super) clock: Clock,
 }
 
+struct NumberedRecord {
+    /// The line in which the record starts.
+    line: u64,
+    parsed: ParsedLine,
+}
+
 impl BatchReader {
     /// Sends batches until the input ends, a line is refused, or the receiver is closed. Blocks. The counts are those of the whole
     /// input only in the first case.
@@ -49,7 +55,8 @@ impl BatchReader {
         let mut batch = Batch::default();
         let mut repeats = RepeatCounter::default();
         let mut expired = 0;
-        while let Some((line, ParsedLine { mut operation, expiry_us, lost })) = self.next(&mut format)? {
+        while let Some(NumberedRecord { line, parsed }) = self.next(&mut format)? {
+            let ParsedLine { mut operation, expiry_us, lost } = parsed;
             if let Some(long) = operation.ttl_ms().and_then(Ambiguity::of_ttl) {
                 self.rule.check(line, long).map_err(|cause| InputError::at(line, cause))?;
             }
@@ -87,19 +94,20 @@ impl BatchReader {
         })
     }
 
-    /// Returns the next record, and the line in which it starts.
-    fn next(&mut self, format: &mut Format) -> Result<Option<(u64, ParsedLine)>, InputError> {
+    fn next(&mut self, format: &mut Format) -> Result<Option<NumberedRecord>, InputError> {
         let lines = &mut self.lines;
         loop {
             match format {
-                Format::Json(json) => return Ok(json.next(lines)?.map(|parsed| (lines.number, parsed))),
+                Format::Json(json) => {
+                    return Ok(json.next(lines)?.map(|parsed| NumberedRecord { line: lines.number, parsed }));
+                }
                 Format::Unknown if starts_with_array(lines)? => *format = Format::Json(JsonReader::default()),
                 _ if !lines.advance_to_record().map_err(|what| InputError::at(lines.number, what))? => return Ok(None),
                 Format::Unknown if is_json(&lines.text) => {
                     let mut json = JsonReader::default();
                     let parsed = json.first(lines)?;
                     *format = Format::Json(json);
-                    return Ok(Some((lines.number, parsed)));
+                    return Ok(Some(NumberedRecord { line: lines.number, parsed }));
                 }
                 Format::Unknown => *format = Format::Csv(Header::find(lines, &self.columns, &mut self.rule)?),
                 Format::Csv(header) => {
@@ -107,7 +115,7 @@ impl BatchReader {
                     let row = header.read(lines, &mut self.rule).map_err(|cause| InputError::at(line, cause))?;
                     if let Some(row) = row {
                         let parsed = record::check(row).map_err(|what| InputError::at(line, what))?;
-                        return Ok(Some((line, parsed)));
+                        return Ok(Some(NumberedRecord { line, parsed }));
                     }
                 }
             }

@@ -31,7 +31,8 @@ pub(super) async fn find(keys: &mut PastKeys<'_>, clock: &ClusterClock, pairs: &
             if pairs.len() == 1 {
                 return found.push(difference);
             }
-            // If two writes have changed one key, the value from before the first one is written last. Inverting the LSN gives that order.
+            // If two writes have changed one key, the value from before the first one is written last.
+            // Inverting the LSN gives that order.
             let place = Place { key: difference.key.to_vec(), rank: (!difference.until_lsn).to_be_bytes().into() };
             unsorted.push(Item { place, payload: difference.encode_to_vec() })
         };

@@ -11,7 +11,7 @@ use super::decide::{Decision, Difference, Rules, decide};
 use super::later::LaterWrites;
 use super::report::UndoReport;
 use super::spool::Spool;
-use crate::data::bulk::BulkWriter;
+use crate::data::bulk::{BulkWriter, BulkWritten};
 use crate::data::clock::ClusterClock;
 use crate::notation::Notation;
 use crate::output;
@@ -76,7 +76,7 @@ impl Reverter<'_> {
         let now_us = self.clock.now_us_if(batch.iter().any(Difference::has_expiry)).await?;
         let mut writes = self.prepare(&mut batch, now_us);
         let results = join_all(writes.iter_mut().map(|next| self.bulk.write(std::mem::take(&mut next.write)))).await;
-        let own_lsns: Vec<_> = results.iter().flatten().map(|(written, _)| written.lsn).collect();
+        let own_lsns: Vec<_> = results.iter().flatten().map(|done| done.written.lsn).collect();
         // Clients may have written since the last look at the log. A node names only the first key whose condition fails.
         let mut outcome = self.later.catch_up(&mut batch, &own_lsns).await;
         let mut failed = Vec::new();
@@ -84,7 +84,7 @@ impl Reverter<'_> {
         for (PreparedWrite { actions, .. }, result) in writes.into_iter().zip(results) {
             let mut keys: Vec<_> = batch.by_ref().take(actions.len()).collect();
             let next = match result {
-                Ok((written, skipped)) => self.finish(&keys, &actions, written.lsn, &skipped).await,
+                Ok(BulkWritten { written, skipped }) => self.finish(&keys, &actions, written.lsn, &skipped).await,
                 Err(error) => self.note_failure(&mut keys, error).map(|()| failed.append(&mut keys)),
             };
             // The other writes must be finished even after an error, because a second run would take their keys as done.
@@ -128,10 +128,10 @@ impl Reverter<'_> {
 
     /// Learns from a failed condition what has happened to its key. Returns any other error.
     fn note_failure(&self, keys: &mut [Difference], error: mainstay_client::Error) -> anyhow::Result<()> {
-        let found = error.current().and_then(|current| Some((keys.get_mut(current.condition)?, current.version)));
-        let Some((changed, version)) = found else { return Err(error.into()) };
+        let Some(current) = error.current() else { return Err(error.into()) };
+        let Some(changed) = keys.get_mut(current.condition) else { return Err(error.into()) };
         // If no write has removed the value, its time to live or its lease has ended.
-        let has_ended = version.is_none() && changed.present.take().is_some() && !self.later.lacks_log;
+        let has_ended = current.version.is_none() && changed.present.take().is_some() && !self.later.lacks_log;
         changed.is_written_later |= !has_ended;
         Ok(())
     }
@@ -182,7 +182,7 @@ impl Reverter<'_> {
     async fn take_back(&mut self, difference: &Difference, lsn: u64) -> anyhow::Result<bool> {
         let key = &difference.key[..];
         match self.bulk.write(Write::new().condition(Condition::version(key, lsn)).delete(key)).await {
-            Ok((written, _)) => self.done.lsn = written.lsn,
+            Ok(deleted) => self.done.lsn = deleted.written.lsn,
             Err(error) if error.current().is_some() => return Ok(false),
             Err(error) => return Err(error.into()),
         }

@@ -26,6 +26,13 @@ pub(super) struct EarlierWrites<'a> {
     scope: Vec<u8>,
 }
 
+/// What a write has deleted within the scope of a series.
+struct ScopedWrite {
+    deletes: DeleteSummary,
+    /// Its first [`MANY`] range deletes.
+    ranges: Vec<KeyRange>,
+}
+
 impl<'a> EarlierWrites<'a> {
     pub(super) fn than(past: &'a Past<'a>, last: &Change, selected: &'a [u8], first: Option<u64>) -> Self {
         Self { past, selected, first, series: DeleteSeries::ending_with(deletes(last)), scope: scope(last, selected) }
@@ -61,7 +68,7 @@ impl<'a> EarlierWrites<'a> {
                 }
                 writes => writes?,
             };
-            for (mut write, ranges) in writes.into_iter().rev() {
+            for ScopedWrite { deletes: mut write, ranges } in writes.into_iter().rev() {
                 if self.series.open_since().is_none_or(|since| write.ts < since && self.first.is_none()) {
                     return Ok(None);
                 }
@@ -82,8 +89,8 @@ impl<'a> EarlierWrites<'a> {
         Ok(None)
     }
 
-    /// Returns the writes to the scope, each with the ranges that it deletes.
-    async fn read(&self, from: u64, upto: u64) -> Result<Vec<(DeleteSummary, Vec<KeyRange>)>> {
+    /// Returns the writes to the scope.
+    async fn read(&self, from: u64, upto: u64) -> Result<Vec<ScopedWrite>> {
         let mut changes = PastWrites::new(self.past, &self.scope, from, upto);
         if self.first.is_none() {
             changes = changes.without_opening_archive();
@@ -95,7 +102,7 @@ impl<'a> EarlierWrites<'a> {
                 Operation::DeleteRange { start, end } => Some(KeyRange::decode(start, end)),
                 Operation::Put { .. } | Operation::Delete { .. } => None,
             });
-            writes.push((deletes, ranges.take(MANY as usize).collect()));
+            writes.push(ScopedWrite { deletes, ranges: ranges.take(MANY as usize).collect() });
         }
         Ok(writes)
     }

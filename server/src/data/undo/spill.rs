@@ -30,6 +30,14 @@ pub(super) struct Item {
     pub(super) payload: Vec<u8>,
 }
 
+/// Orders the files by their first items.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct FilePlace {
+    place: Place,
+    /// The number of the file, which tells equal places apart.
+    number: u64,
+}
+
 /// The items of one file, in order. The first one is in memory.
 #[derive(Debug)]
 struct SortedFile {
@@ -42,8 +50,7 @@ pub(super) struct SpillQueue {
     memory: BTreeMap<Place, Vec<u8>>,
     bytes: usize,
     bytes_max: usize,
-    /// The files, by the place of their first item and by a number that tells equal places apart.
-    files: BTreeMap<(Place, u64), SortedFile>,
+    files: BTreeMap<FilePlace, SortedFile>,
     files_created: u64,
 }
 
@@ -81,7 +88,7 @@ impl SpillQueue {
     /// Returns the key of the first item.
     pub(super) fn first_key(&self) -> Option<&[u8]> {
         let in_memory = self.memory.keys().next();
-        let in_file = self.files.keys().next().map(|(place, _)| place);
+        let in_file = self.files.keys().next().map(|file| &file.place);
         in_memory.into_iter().chain(in_file).min().map(|place| &place.key[..])
     }
 
@@ -92,8 +99,11 @@ impl SpillQueue {
 
     fn take_first(&mut self) -> io::Result<Option<Item>> {
         let in_memory = self.memory.keys().next();
-        let first_file = self.files.first_entry().filter(|file| in_memory.is_none_or(|place| file.key().0 < *place));
-        let Some(((place, number), SortedFile { payload, rest })) = first_file.map(|file| file.remove_entry()) else {
+        let first_file =
+            self.files.first_entry().filter(|file| in_memory.is_none_or(|place| file.key().place < *place));
+        let Some((FilePlace { place, number }, SortedFile { payload, rest })) =
+            first_file.map(|file| file.remove_entry())
+        else {
             return Ok(self.take_from_memory());
         };
         self.continue_file(number, rest)?;
@@ -129,7 +139,7 @@ impl SpillQueue {
         let key = read_part(&mut rest)?;
         let rank = read_part(&mut rest)?;
         let payload = read_part(&mut rest)?;
-        self.files.insert((Place { key, rank }, number), SortedFile { payload, rest });
+        self.files.insert(FilePlace { place: Place { key, rank }, number }, SortedFile { payload, rest });
         Ok(())
     }
 }

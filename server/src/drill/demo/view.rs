@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use super::{Accident, AccidentReport, DemoCluster, WRITES_PER_SECOND};
 use crate::output;
-use crate::terminal::{Line, Tone};
+use crate::terminal::{Line, Span, Tone};
 
 /// Time that one column of the chart covers.
 const STEP_US: u64 = 500_000;
@@ -21,6 +21,12 @@ const STEP_US: u64 = 500_000;
 const ASK_EVERY: Duration = Duration::from_millis(250);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+
+#[derive(Clone, Copy)]
+struct OngoingAccident {
+    accident: Accident,
+    since_us: u64,
+}
 
 /// The contents of the screen.
 pub(super) struct View {
@@ -31,8 +37,7 @@ pub(super) struct View {
     begun_us: u64,
     samples: Box<dyn Fn(u64) -> Vec<CallSample> + Send>,
     answers: watch::Receiver<Vec<EndpointResponse>>,
-    /// The accident that happens now, and when it began.
-    now: Option<(Accident, u64)>,
+    now: Option<OngoingAccident>,
     pub(super) reports: Vec<AccidentReport>,
     _asking: JoinSet<()>,
 }
@@ -75,7 +80,7 @@ impl View {
     }
 
     pub(super) fn begin(&mut self, accident: Accident) {
-        self.now = Some((accident, self.clock.us()));
+        self.now = Some(OngoingAccident { accident, since_us: self.clock.us() });
     }
 
     pub(super) fn end(&mut self, report: AccidentReport) {
@@ -89,7 +94,10 @@ impl View {
         let answers = self.answers.borrow();
         let lead = status::primary(&answers).map(|(_, s)| s);
         let mut lines = vec![
-            vec![(Tone::Strong, "Mainstay".to_owned()), (Tone::Quiet, "  three nodes on this machine".to_owned())],
+            vec![
+                Span::new(Tone::Strong, "Mainstay".to_owned()),
+                Span::new(Tone::Quiet, "  three nodes on this machine".to_owned()),
+            ],
             Line::new(),
             vec![verdict(&answers)],
             Line::new(),
@@ -122,15 +130,15 @@ impl View {
                     Some(i) if is_good(i) => Tone::Plain,
                     Some(_) => Tone::Bad,
                 };
-                vec![(tone, text.to_owned())]
+                vec![Span::new(tone, text.to_owned())]
             }));
         }
         lines.push(match self.now {
-            Some((accident, since_us)) => {
+            Some(OngoingAccident { accident, since_us }) => {
                 let s = now_us.saturating_sub(since_us) as f64 / 1e6;
-                vec![(Tone::Strong, format!("{}… {s:.1} s", doing(accident)))]
+                vec![Span::new(Tone::Strong, format!("{}… {s:.1} s", doing(accident)))]
             }
-            None if newest.is_empty() => vec![(Tone::Quiet, "Press k, and watch the writes.".to_owned())],
+            None if newest.is_empty() => vec![Span::new(Tone::Quiet, "Press k, and watch the writes.".to_owned())],
             None => Line::new(),
         });
         lines
@@ -141,10 +149,10 @@ impl View {
         for (key, does) in
             [("k", "kill the primary"), ("c", "cut it off"), ("d", "delete data and bring it back"), ("q", "quit")]
         {
-            keys.push((Tone::Strong, key.to_owned()));
-            keys.push((Tone::Plain, format!(" {does}   ")));
+            keys.push(Span::new(Tone::Strong, key.to_owned()));
+            keys.push(Span::new(Tone::Plain, format!(" {does}   ")));
         }
-        let quiet = |text: String| vec![(Tone::Quiet, text)];
+        let quiet = |text: String| vec![Span::new(Tone::Quiet, text)];
         let mut lines = vec![
             keys,
             Line::new(),
@@ -159,11 +167,11 @@ impl View {
 }
 
 /// Returns the first sentence of `mainstay status`, without its details.
-fn verdict(answers: &[EndpointResponse]) -> (Tone, String) {
+fn verdict(answers: &[EndpointResponse]) -> Span {
     let ClusterOverview { survives_node_failures, sentences: [survives, _], .. } = ClusterOverview::new(answers);
     let tone = if survives_node_failures.is_some_and(|n| n > 0) { Tone::Good } else { Tone::Bad };
     let short = survives.split(" (").next().unwrap_or_default().trim_end_matches('.');
-    (tone, format!("{short}."))
+    Span::new(tone, format!("{short}."))
 }
 
 fn node(id: u64, endpoint: &str, status: Option<&StatusResponse>, lead: Option<&StatusResponse>) -> Line {
@@ -175,7 +183,11 @@ fn node(id: u64, endpoint: &str, status: Option<&StatusResponse>, lead: Option<&
         Some(s) if is_connected => (Tone::Plain, s.role.clone()),
         Some(s) => (Tone::Bad, format!("{}, not connected", s.role)),
     };
-    vec![(Tone::Plain, format!("node {id}   ")), (tone, format!("{state:<24}")), (Tone::Quiet, endpoint.to_owned())]
+    vec![
+        Span::new(Tone::Plain, format!("node {id}   ")),
+        Span::new(tone, format!("{state:<24}")),
+        Span::new(Tone::Quiet, endpoint.to_owned()),
+    ]
 }
 
 /// Returns a chart of the acknowledged writes, and their current rate and latency.
@@ -198,8 +210,8 @@ fn load(samples: &[CallSample], from_us: u64, now_us: u64) -> [Line; 2] {
         let tone = if count < planned / 2 { Tone::Bad } else { Tone::Good };
         let bar = BARS.get(height).copied().unwrap_or_default();
         match chart.last_mut() {
-            Some((last, text)) if *last == tone => text.push(bar),
-            _ => chart.push((tone, bar.to_string())),
+            Some(last) if last.tone == tone => last.text.push(bar),
+            _ => chart.push(Span::new(tone, bar.to_string())),
         }
     }
     let since = now_us.saturating_sub(1_000_000);
@@ -207,7 +219,7 @@ fn load(samples: &[CallSample], from_us: u64, now_us: u64) -> [Line; 2] {
     if let Some(latency) = latency(samples, since, now_us) {
         text.push_str(&format!(", half of them within {:.1} ms", latency.p50_ms));
     }
-    [chart, vec![(Tone::Plain, text)]]
+    [chart, vec![Span::new(Tone::Plain, text)]]
 }
 
 /// Returns a table with one row per accident.
@@ -234,7 +246,7 @@ mod tests {
     use super::*;
 
     fn text(line: &Line) -> String {
-        line.iter().map(|(_, text)| text.as_str()).collect()
+        line.iter().map(|span| span.text.as_str()).collect()
     }
 
     #[test]
@@ -254,7 +266,7 @@ mod tests {
         let samples: Vec<_> = (0..5000).step_by(10).map(write).collect();
         let [chart, rate] = load(&samples, 0, 5_000_000);
         assert_eq!(text(&chart), "▆▆▆▆▁▁▆▆▆▆");
-        assert_eq!(chart.iter().map(|(tone, _)| *tone).collect::<Vec<_>>(), [Tone::Good, Tone::Bad, Tone::Good]);
+        assert_eq!(chart.iter().map(|span| span.tone).collect::<Vec<_>>(), [Tone::Good, Tone::Bad, Tone::Good]);
         assert_eq!(text(&rate), "100 writes per second, half of them within 0.0 ms");
         let [narrow, _] = load(&samples, 2_700_000, 5_000_000);
         assert_eq!(text(&narrow), "▆▆▆▆", "only complete steps");

@@ -13,15 +13,26 @@ const UNITS: [(u64, &str, &str); 4] =
 /// An axis uses the largest unit of which it has this many, so that its labels are whole numbers.
 const UNITS_MIN: u64 = 10;
 
-fn unit(length_us: u64) -> (u64, &'static str, &'static str) {
+struct AxisUnit {
+    us: u64,
+    name: &'static str,
+    /// The format of a time with this precision.
+    format: &'static str,
+}
+
+fn unit(length_us: u64) -> AxisUnit {
     let [.., smallest] = UNITS;
     let (seconds, name, format) =
         UNITS.into_iter().find(|(s, ..)| length_us >= s * UNITS_MIN * 1_000_000).unwrap_or(smallest);
-    (seconds * 1_000_000, name, format)
+    AxisUnit { us: seconds * 1_000_000, name, format }
 }
 
-/// A single measurement: its time in microseconds, its value in milliseconds, and whether that is only an upper bound.
-pub(super) type ChartPoint = (u64, u64, bool);
+/// A single measurement.
+pub(super) struct ChartPoint {
+    pub(super) time_us: u64,
+    pub(super) ms: u64,
+    pub(super) is_upper_bound: bool,
+}
 
 /// Draws the highest value of each step, and the objective. Behind them, the height of a color is its share of the step.
 pub(super) fn draw(
@@ -29,7 +40,7 @@ pub(super) fn draw(
     track: fn(&SpanTotals) -> &ObjectiveTotals,
     points: &[ChartPoint],
 ) -> anyhow::Result<Markup> {
-    let (x_unit_us, _, format) = unit(period.to_us - period.from_us);
+    let AxisUnit { us: x_unit_us, format, .. } = unit(period.to_us - period.from_us);
     // Round numbers on the axis are then round times.
     let origin_us = period.from_us - period.from_us % (x_unit_us * 60).min(86_400_000_000);
     let x = |us: u64| us.clamp(period.from_us, period.to_us).saturating_sub(origin_us) as f64 / x_unit_us as f64;
@@ -38,8 +49,8 @@ pub(super) fn draw(
         Timestamp::from_microsecond(us as i64).map(|at| at.strftime(format).to_string()).unwrap_or_default()
     };
     let values = period.steps.iter().map(track).flat_map(|t| [t.worst_ms, t.objective_ms]).flatten();
-    let top_ms = values.chain(points.iter().map(|(_, ms, _)| *ms)).fold(1000, u64::max);
-    let (y_unit_us, y_name, _) = unit(top_ms.saturating_mul(1000));
+    let top_ms = values.chain(points.iter().map(|point| point.ms)).fold(1000, u64::max);
+    let AxisUnit { us: y_unit_us, name: y_name, .. } = unit(top_ms.saturating_mul(1000));
     let y = |ms: u64| ms as f64 * 1000.0 / y_unit_us as f64;
     let top = y(top_ms) * 1.15;
     // A line ends where a step has no value.
@@ -75,8 +86,8 @@ pub(super) fn draw(
         chart.draw_series(lines(|t| t.objective_ms).map(|line| PathElement::new(line, RED.stroke_width(1))))?;
         chart.draw_series(lines(|t| t.worst_ms).map(|line| PathElement::new(line, BLUE.stroke_width(2))))?;
         let style = |is_upper_bound| if is_upper_bound { BLUE.stroke_width(2) } else { BLUE.filled() };
-        chart
-            .draw_series(points.iter().map(|(us, ms, is_bound)| Circle::new((x(*us), y(*ms)), 4, style(*is_bound))))?;
+        let dot = |point: &ChartPoint| Circle::new((x(point.time_us), y(point.ms)), 4, style(point.is_upper_bound));
+        chart.draw_series(points.iter().map(dot))?;
         Ok(())
     })
 }

@@ -169,13 +169,14 @@ fn points(
     tested: fn(&ReportEvent) -> Option<u64>,
     achieved: fn(&RecoverySummary) -> AchievedObjective,
 ) -> Vec<ChartPoint> {
-    let tests = period
-        .tests
-        .iter()
-        .filter(|entry| !entry.is_only_listed)
-        .filter_map(|entry| Some((entry.time_us, tested(entry)?, false)));
-    let recoveries =
-        period.recoveries.iter().filter_map(|r| Some((r.record.began_us, achieved(r).ms?, achieved(r).is_upper_bound)));
+    let tests =
+        period.tests.iter().filter(|entry| !entry.is_only_listed).filter_map(|entry| {
+            tested(entry).map(|ms| ChartPoint { time_us: entry.time_us, ms, is_upper_bound: false })
+        });
+    let recoveries = period.recoveries.iter().filter_map(|recovery| {
+        let AchievedObjective { ms, is_upper_bound, .. } = achieved(recovery);
+        ms.map(|ms| ChartPoint { time_us: recovery.record.began_us, ms, is_upper_bound })
+    });
     tests.chain(recoveries).collect()
 }
 

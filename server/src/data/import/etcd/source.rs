@@ -85,6 +85,12 @@ impl SourceArgs {
     }
 }
 
+#[derive(Clone, Copy)]
+struct SeenRevision {
+    cluster_id: u64,
+    revision: i64,
+}
+
 /// An etcd cluster, and the connection to one of its members.
 pub(super) struct EtcdSource {
     /// The members of etcd. The last one is connected.
@@ -93,8 +99,8 @@ pub(super) struct EtcdSource {
     timeout: Duration,
     login: Option<AuthenticateRequest>,
     token: Option<AsciiMetadataValue>,
-    /// The cluster ID and the revision that etcd has reported last.
-    seen: Option<(u64, i64)>,
+    /// What etcd has reported last.
+    seen: Option<SeenRevision>,
     page_keys: usize,
 }
 
@@ -136,18 +142,18 @@ impl EtcdSource {
         let answer = self.range(RangeRequest { key: ALL.into(), count_only: true, ..RangeRequest::default() }).await;
         let header = answer.map_err(|e| self.failed(&e))?.header.context("the answer of etcd has no revision")?;
         let continues =
-            self.seen.is_none_or(|(cluster, revision)| cluster == header.cluster_id && revision <= header.revision);
+            self.seen.is_none_or(|seen| seen.cluster_id == header.cluster_id && seen.revision <= header.revision);
         ensure!(
             continues,
             "etcd was restored or replaced during the import; to copy its new data, import again with --replace"
         );
-        self.seen = Some((header.cluster_id, header.revision));
+        self.seen = Some(SeenRevision { cluster_id: header.cluster_id, revision: header.revision });
         Ok(header.revision)
     }
 
     /// Whether this is the etcd port of the Mainstay cluster with this ID. That port reports the first half of the ID.
     pub(super) fn is_port_of(&self, cluster_id: &str) -> bool {
-        self.seen.is_some_and(|(cluster, _)| cluster_id.starts_with(&format!("{cluster:016x}")))
+        self.seen.is_some_and(|seen| cluster_id.starts_with(&format!("{:016x}", seen.cluster_id)))
     }
 
     /// Returns the next keys from `start` on.

@@ -8,7 +8,7 @@ use mainstay_proto::etcd::KeyValue;
 
 use super::leases::CopiedLeases;
 use super::source::EtcdSource;
-use crate::data::bulk::BulkWriter;
+use crate::data::bulk::{BulkWriter, BulkWritten};
 use crate::data::put::AckLevel;
 
 /// Size from which a batch should be written.
@@ -85,7 +85,7 @@ impl<'a> ImportTarget<'a> {
             let metadata = Metadata { lease: new.lease.cast_unsigned(), ..Metadata::default() };
             write.rewrite(&key[..], &new.value[..], None, &metadata)
         });
-        let (written, skipped) = self.bulk.write(write).await?;
+        let BulkWritten { written, skipped } = self.bulk.write(write).await?;
         // The import reports after each batch how far the cluster has come.
         self.bulk.confirm().await?;
         if !skipped.is_empty() {
