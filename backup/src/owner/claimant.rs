@@ -29,6 +29,7 @@ use crate::repository::documents::{EpochDoc, FORMAT};
 use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
 use crate::repository::{Repository, create_document};
+use crate::sim::{OmittedRule, omits};
 use crate::timers::scaled;
 pub(crate) use successor::FenceTiming;
 
@@ -229,14 +230,20 @@ impl Claimant {
                 Action::Observe => Event::Observed(self.observe(writer, &mut observed).await?),
                 Action::Fence(number) => {
                     let doc = self.describe_fence(writer, number).await?;
-                    Event::Fenced(number, self.create_fence(doc).await?)
+                    Event::Fenced { number, is_own: self.create_fence(doc).await? }
                 }
                 Action::Record(number) => {
+                    debug_assert!(
+                        observed.owners.newest == number || omits(OmittedRule::ReadAfterFence),
+                        "a record describes the repository as it was read after the fence [I17]"
+                    );
                     recorded = Some(Arc::new(self.record(writer, &observed).await?));
                     Event::Recorded(number)
                 }
                 Action::Check(number) => {
-                    Event::Checked(number, is_newest(&self.repository.access().await?, number).await?)
+                    debug_assert!(recorded.is_some(), "an owner gets its `Fence` from the attempt that checks it");
+                    let access = self.repository.access().await?;
+                    Event::Checked { number, is_newest: is_newest(&access, number).await? }
                 }
                 Action::Withdraw(number, verdict) => {
                     self.withdraw(number).await;

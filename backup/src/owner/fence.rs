@@ -100,6 +100,7 @@ impl Fence {
     pub(crate) async fn save(&self, repository: &Repository) -> Result<()> {
         let (version, saved) = &mut *self.saved.lock().await;
         let record = self.record().clone();
+        debug_assert_eq!(record.fence, self.first.fence, "all versions of a record belong to one fence");
         // Versions are never deleted, so an audit or a prune is worth one only if it is the first of a run or of a base backup.
         let news = |doc: &OwnerDoc| {
             let times = [(doc.audited_us, self.first.audited_us), (doc.pruned_us, self.first.pruned_us)];

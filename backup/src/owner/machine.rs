@@ -79,11 +79,17 @@ pub(super) struct OwnershipFacts {
 #[derive(Clone, Debug)]
 pub(super) enum Event {
     Observed(OwnershipFacts),
-    /// Whether the fence with this number is that of this process.
-    Fenced(u64, bool),
+    /// The fence with this number exists. It is not this process's own if another writer was faster.
+    Fenced {
+        number: u64,
+        is_own: bool,
+    },
     Recorded(u64),
-    /// Whether there is no fence after the one with this number.
-    Checked(u64, bool),
+    /// The writer has looked for a fence after the one with this number.
+    Checked {
+        number: u64,
+        is_newest: bool,
+    },
 }
 
 /// What the claimant must do next. The numbers are those of its own fence.
@@ -106,6 +112,12 @@ enum Phase {
     /// This process has created the fence with this number, but is not the owner yet.
     Fencing(u64),
     Owner(u64),
+}
+
+/// The phase after an event, and what the claimant must do in that phase.
+struct Transition {
+    phase: Phase,
+    action: Action,
 }
 
 /// What one process knows about its claim to one repository.
@@ -163,27 +175,54 @@ impl OwnershipMachine {
     pub(super) fn step(&mut self, event: Event) -> Action {
         let expected = match event {
             Event::Observed(_) => self.phase,
-            Event::Fenced(..) => Phase::Outside,
-            Event::Recorded(number) | Event::Checked(number, _) => Phase::Fencing(number),
+            Event::Fenced { .. } => Phase::Outside,
+            Event::Recorded(number) | Event::Checked { number, .. } => Phase::Fencing(number),
         };
         assert_eq!(self.phase, expected, "{event:?} is out of turn");
-        let action;
-        (self.phase, action) = match event {
+        let is_confirmed = matches!(event, Event::Checked { is_newest: true, .. });
+        let Transition { phase, action } = match event {
             Event::Observed(facts) => self.after_observation(facts),
-            Event::Fenced(number, true) if omits(OmittedRule::ReadAfterFence) => {
-                (Phase::Fencing(number), Action::Record(number))
+            Event::Fenced { number, is_own: true } if omits(OmittedRule::ReadAfterFence) => {
+                Transition { phase: Phase::Fencing(number), action: Action::Record(number) }
             }
-            Event::Fenced(number, true) => (Phase::Fencing(number), Action::Observe),
+            // The old owner may have confirmed uploads between the first read and the fence [I17].
+            Event::Fenced { number, is_own: true } => {
+                Transition { phase: Phase::Fencing(number), action: Action::Observe }
+            }
             // A record that comes after the next fence may not have been seen.
-            Event::Recorded(number) => (self.phase, Action::Check(number)),
-            Event::Checked(number, true) => (Phase::Owner(number), Action::Report(self.current())),
-            Event::Fenced(_, false) | Event::Checked(_, false) => (Phase::Outside, Action::Observe),
+            Event::Recorded(number) => Transition { phase: self.phase, action: Action::Check(number) },
+            Event::Checked { number, is_newest: true } => {
+                Transition { phase: Phase::Owner(number), action: Action::Report(self.current()) }
+            }
+            Event::Fenced { is_own: false, .. } | Event::Checked { is_newest: false, .. } => {
+                Transition { phase: Phase::Outside, action: Action::Observe }
+            }
         };
+        debug_assert!(
+            !matches!(phase, Phase::Owner(_)) || phase == self.phase || is_confirmed,
+            "a writer becomes the owner only when it finds no newer fence after its record"
+        );
+        self.phase = phase;
         assert!(self.leads.is_some() || self.phase == Phase::Outside, "only a primary has a fence");
+        debug_assert!(self.allows(&action), "{action:?} is not allowed in {phase:?}");
         action
     }
 
-    fn after_observation(&mut self, facts: OwnershipFacts) -> (Phase, Action) {
+    /// Whether an action agrees with the phase.
+    fn allows(&self, action: &Action) -> bool {
+        match action {
+            Action::Fence(_) => self.leads.is_some() && self.phase == Phase::Outside,
+            Action::Record(number) | Action::Check(number) => self.phase == Phase::Fencing(*number),
+            Action::Withdraw(..) => self.phase == Phase::Outside,
+            // These verdicts let a primary archive, so it must have a fence with a record.
+            Action::Report(Verdict::Current | Verdict::Disputed(_)) => self.leads.is_none() || self.owned().is_some(),
+            Action::Report(_) => self.phase == Phase::Outside,
+            Action::Observe => self.owned().is_none(),
+        }
+    }
+
+    fn after_observation(&mut self, facts: OwnershipFacts) -> Transition {
+        // A fence is worth nothing once another one follows it, or the repository has lost it.
         let phase = match self.phase {
             Phase::Fencing(number) if number == facts.newest => self.phase,
             Phase::Owner(number) if number == facts.newest && facts.is_own => self.phase,
@@ -192,17 +231,22 @@ impl OwnershipMachine {
         self.dispute.clone_from(&facts.dispute);
         let is_new = matches!(facts.order, TimelineOrder::New(_)) && !self.has_forked();
         let must_wait = self.leads.is_none() || facts.pending.is_some_and(|pending| self.yields_to(pending));
-        let action = match (self.refusal(&facts, phase), phase) {
-            (Some(refusal), Phase::Fencing(number)) => return (Phase::Outside, Action::Withdraw(number, refusal)),
-            (Some(refusal), _) => return (Phase::Outside, Action::Report(refusal)),
-            (None, Phase::Fencing(number)) => Action::Record(number),
-            (None, Phase::Outside) if !must_wait => Action::Fence(facts.newest.saturating_add(1)),
-            (None, Phase::Outside) if is_new => Action::Report(Verdict::Waiting(WaitReason::Answer)),
-            (None, Phase::Outside) if self.leads.is_some() => Action::Report(Verdict::Contested),
-            (None, Phase::Outside) if matches!(facts.order, TimelineOrder::New(_)) => Action::Report(Verdict::Current),
-            (None, Phase::Outside | Phase::Owner(_)) => Action::Report(self.current()),
+        if let Some(refusal) = self.refusal(&facts, phase) {
+            let action = match phase {
+                Phase::Fencing(number) => Action::Withdraw(number, refusal),
+                Phase::Outside | Phase::Owner(_) => Action::Report(refusal),
+            };
+            return Transition { phase: Phase::Outside, action };
+        }
+        let action = match phase {
+            Phase::Fencing(number) => Action::Record(number),
+            Phase::Outside if !must_wait => Action::Fence(facts.newest.saturating_add(1)),
+            Phase::Outside if is_new => Action::Report(Verdict::Waiting(WaitReason::Answer)),
+            Phase::Outside if self.leads.is_some() => Action::Report(Verdict::Contested),
+            Phase::Outside if matches!(facts.order, TimelineOrder::New(_)) => Action::Report(Verdict::Current),
+            Phase::Outside | Phase::Owner(_) => Action::Report(self.current()),
         };
-        (phase, action)
+        Transition { phase, action }
     }
 
     fn current(&mut self) -> Verdict {
@@ -312,7 +356,7 @@ mod tests {
     fn a_copy_that_falls_behind_before_its_fence_withdraws() {
         let mut machine = OwnershipMachine::default();
         assert_eq!(look(&mut machine, Some(2), OwnershipFacts::default()), Action::Fence(1));
-        assert_eq!(machine.step(Event::Fenced(1, true)), Action::Observe);
+        assert_eq!(machine.step(Event::Fenced { number: 1, is_own: true }), Action::Observe);
         let behind = OwnershipFacts { newest: 1, lacks: Some((Epoch(1), Lsn(9))), ..OwnershipFacts::default() };
         assert_eq!(machine.step(Event::Observed(behind)), Action::Withdraw(1, Verdict::Behind(Epoch(1), Lsn(9))));
     }

@@ -155,6 +155,7 @@ impl Supervisor {
     /// Creates a supervisor. It raises `archived`, which must be zero.
     #[must_use]
     pub fn new(source: ArchiveSource, fence: Arc<Fence>, archived: Watermark, upkeep: UpkeepOptions) -> Self {
+        debug_assert_eq!(archived.get(), Lsn::ZERO, "what was archived under an earlier fence may be gone");
         let audits = Arc::new(AuditScheduler::new(
             &source.repository,
             source.writer,

@@ -223,6 +223,13 @@ struct ArchiveSession {
     gap: Option<(Lsn, Lsn)>,
 }
 
+impl ArchiveSession {
+    fn advance_to(&mut self, end: Position) {
+        debug_assert!(end.lsn > self.end.lsn, "the end of the archive only grows within a session");
+        self.end = end;
+    }
+}
+
 /// Archives one timeline while its node is the primary of one epoch.
 pub struct Archiver {
     repository: Repository,
@@ -408,6 +415,7 @@ impl Archiver {
             return Ok(StepResult::CaughtUp);
         };
         let header = pending.header;
+        debug_assert_eq!(pending.prev, session.end, "each object continues the one before [I9]");
         self.handle.lock().oldest_unarchived_ts = Some(header.min_ts);
         if !session.documented.contains(&header.name.epoch) {
             let now = self.repository.env().clock.wall();
@@ -431,7 +439,7 @@ impl Archiver {
         let most =
             if session.access.is_local() { self.options.object_bytes.saturating_mul(LOCAL_GROWTH) } else { bytes };
         session.object_bytes = bytes.min(most).min(self.options.object_bytes_max).max(self.options.object_bytes);
-        session.end = header.end();
+        session.advance_to(header.end());
         session.is_empty = false;
         session.pending = next;
         session.gap = None;
@@ -461,7 +469,12 @@ impl Archiver {
         if !omits(OmittedRule::CheckAfterUpload) {
             self.check_owner().await?;
         }
+        debug_assert!(
+            pending.header.name.last <= self.committed.get() || planted(Bug::ArchiveAboveCommit),
+            "only committed records count as archived [I2]"
+        );
         if let Some(observer) = observer {
+            debug_assert!(self.options.fence.is_some(), "nothing is confirmed without a fence [I17]");
             let WalHeader { min_ts: first, max_ts: last, .. } = pending.header;
             let prev = prev.map(|prev| prev.ts);
             (observer.confirmed)(UploadTimes { prev, first, last, first_write: pending.first_write, stored_at });
@@ -530,7 +543,7 @@ impl Archiver {
                 session.gap = Some((first, last));
                 tracing::warn!(%first, %last, "archiving continues after an accepted gap");
                 self.handle.lock().gap = Some((first, last));
-                session.end = after;
+                session.advance_to(after);
                 Ok(pending)
             }
         }

@@ -74,7 +74,9 @@ impl OwnerSessions {
             unused_points: Default::default(),
             copy_state,
         };
-        Arc::clone(self.current.lock().insert(Arc::new(session)))
+        let mut current = self.current.lock();
+        debug_assert!(current.is_none(), "an owner session ends before the next one begins");
+        Arc::clone(current.insert(Arc::new(session)))
     }
 
     /// Ends the session, and forgets where the archive ends. If this node leads again, it would otherwise report
