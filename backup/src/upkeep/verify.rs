@@ -40,21 +40,38 @@ use content::{BlobToVerify, ProgressCallback, contents};
 pub use latest::verify_latest;
 pub use losses::accept_losses;
 
-/// The problem of an object that is not damaged, but has an unknown name.
-pub const UNKNOWN_NAME: &str = "has a name that this program does not understand; a newer one may have written it";
-
 /// Maximum number of further listings while the findings change.
 const LOOKS_MAX: usize = 3;
 /// Maximum number of findings. A lifecycle rule can freeze or delete millions of objects.
 const FINDINGS_MAX: usize = 10_000;
 
-const FROZEN: &str = "is in cold storage; thaw it before a restore";
+/// The kind of a [`Finding`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FindingKind {
+    /// The object has the wrong content or size. A table or a manifest also counts as damaged if it is missing.
+    Damaged,
+    /// A document, or a part of the log, is gone.
+    Missing,
+    /// The object is intact, but belongs to another cluster, name or history.
+    Misplaced,
+    /// The object is in cold storage.
+    Frozen,
+    /// The object is not damaged, but has an unknown name.
+    UnknownName,
+    /// The object cannot be used for another reason, such as a newer format, or for a reason that only a plan states.
+    Unusable,
+    /// The finding stands for all those that are beyond the limit.
+    TooMany,
+}
 
 /// A problem of one object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
     /// Name of the object.
     pub object: String,
+    /// What is wrong with it, for programs.
+    #[serde(skip)]
+    pub kind: FindingKind,
     /// What is wrong with it, as the rest of a sentence that starts with the name.
     pub problem: String,
 }
@@ -98,7 +115,8 @@ pub struct VerifyResult {
 impl VerifyResult {
     /// Returns the result if damage prevents all other checks.
     fn of_damage(object: String, what: &str) -> Self {
-        Self { findings: vec![Finding { object, problem: format!("is damaged: {what}") }], ..Self::default() }
+        let finding = Finding { object, kind: FindingKind::Damaged, problem: format!("is damaged: {what}") };
+        Self { findings: vec![finding], ..Self::default() }
     }
 }
 
@@ -123,7 +141,7 @@ pub async fn verify(
     let mut verifier = Verifier::new(repository, access, share);
     match repository.verify_owner(None).await {
         Ok(repo) => verifier.cluster = repo.cluster,
-        Err(Error::Damaged { object, what }) => verifier.report(object, what),
+        Err(Error::Damaged { object, what }) => verifier.report(object, FindingKind::Damaged, what),
         Err(Error::NoRepository(_)) if !timelines.is_empty() => verifier.report_missing(&ObjectName::Repo),
         Err(e) => return Err(e),
     }
@@ -131,7 +149,8 @@ pub async fn verify(
         Box::pin(verifier.run(&progress)).await?;
     }
     if verifier.access.key_warning().is_some() {
-        verifier.report("keys/", "has a newer document that cannot be read, so no node can start to archive here");
+        let problem = "has a newer document that cannot be read, so no node can start to archive here";
+        verifier.report("keys/", FindingKind::Unusable, problem);
     }
     if repository.may_have_versions() {
         match plan_with_versions(repository, Target::Latest, None, None).await {
@@ -164,7 +183,7 @@ pub async fn missing_end(repository: &Repository, timeline: TimelineId, archived
         return Ok(None);
     }
     let problem = format!("lacks its end: the cluster has archived LSN {first}-{archived}, which cannot be restored");
-    Ok(Some(Finding { object: ListingScope::Log(timeline).path().to_string(), problem }))
+    Ok(Some(Finding { object: ListingScope::Log(timeline).path().to_string(), kind: FindingKind::Missing, problem }))
 }
 
 /// Chooses the objects to read. Another seed chooses other objects.
@@ -223,17 +242,21 @@ impl Verifier {
     }
 
     /// Adds a finding. The first one about an object explains the others.
-    fn report(&mut self, object: impl ToString, problem: impl ToString) {
+    fn report(&mut self, object: impl ToString, kind: FindingKind, problem: impl ToString) {
         let object = object.to_string();
         if self.is_accepted(&object) {
             return;
         }
-        let (object, problem) = match self.out.findings.len() {
-            ..FINDINGS_MAX => (object, problem.to_string()),
-            _ => (self.access.url().to_owned(), "has more problems, which are not listed".to_owned()),
+        let finding = match self.out.findings.len() {
+            ..FINDINGS_MAX => Finding { object, kind, problem: problem.to_string() },
+            _ => Finding {
+                object: self.access.url().to_owned(),
+                kind: FindingKind::TooMany,
+                problem: "has more problems, which are not listed".to_owned(),
+            },
         };
-        if self.reported.insert(object.clone()) {
-            self.out.findings.push(Finding { object, problem });
+        if self.reported.insert(finding.object.clone()) {
+            self.out.findings.push(finding);
         }
     }
 
@@ -251,7 +274,7 @@ impl Verifier {
     }
 
     fn report_lost_end(&mut self, what: &str) {
-        self.report("wal/", format!("may lack its end: {what}"));
+        self.report("wal/", FindingKind::Missing, format!("may lack its end: {what}"));
     }
 
     fn count(&mut self, bytes: u64, is_sampled: bool) {
@@ -262,12 +285,21 @@ impl Verifier {
 
     fn report_unknown(&mut self, unknown: &UnknownNames) {
         for name in unknown.iter() {
-            self.report(name, UNKNOWN_NAME);
+            let problem = "has a name that this program does not understand; a newer one may have written it";
+            self.report(name, FindingKind::UnknownName, problem);
         }
     }
 
     fn report_missing(&mut self, object: &ObjectName) {
-        self.report(object, "is missing");
+        self.report(object, FindingKind::Missing, "is missing");
+    }
+
+    fn report_damaged(&mut self, object: &ObjectName, what: &str) {
+        self.report(object, FindingKind::Damaged, format!("is damaged: {what}"));
+    }
+
+    fn report_frozen(&mut self, object: &ObjectName) {
+        self.report(object, FindingKind::Frozen, "is in cold storage; thaw it before a restore");
     }
 
     /// Checks that no document and no log object is missing, and counts the objects.
@@ -362,7 +394,7 @@ impl Verifier {
         for ListedObject { name, bytes, .. } in listed {
             self.count(*bytes, self.sample.contains(name));
             if !is_possible_size(*bytes) {
-                self.report(name, format!("is damaged: no log object has {bytes} bytes"));
+                self.report_damaged(name, &format!("no log object has {bytes} bytes"));
             }
         }
     }
@@ -477,7 +509,9 @@ impl Verifier {
         while let Some((name, result)) = read.next().await {
             match self.unless_unusable(name, result)? {
                 Some(doc) if owner(&doc) == (self.cluster, name) => take(self, doc),
-                Some(_) => self.report(name, "contains the document of another object or cluster"),
+                Some(_) => {
+                    self.report(name, FindingKind::Misplaced, "contains the document of another object or cluster")
+                }
                 None => {}
             }
         }
@@ -488,9 +522,11 @@ impl Verifier {
     fn unless_unusable<T>(&mut self, name: ObjectName, read: Result<T>) -> Result<Option<T>> {
         match read {
             Ok(object) => return Ok(Some(object)),
-            Err(Error::Damaged { what, .. }) => self.report(name, format!("is damaged: {what}")),
-            Err(e @ Error::NewerFormat { .. }) => self.report(name, format!("cannot be read: {e}")),
-            Err(e) if e.is_frozen() => self.report(name, FROZEN),
+            Err(Error::Damaged { what, .. }) => self.report_damaged(&name, &what),
+            Err(e @ Error::NewerFormat { .. }) => {
+                self.report(name, FindingKind::Unusable, format!("cannot be read: {e}"))
+            }
+            Err(e) if e.is_frozen() => self.report_frozen(&name),
             // It was deleted after the listing.
             Err(e) if e.is_not_found() => {}
             Err(e) => return Err(e),

@@ -1,7 +1,7 @@
 //! `mainstay backup verify`: reads the objects in a repository and names every one that is damaged or missing.
 
 use clap::Args;
-use mainstay_backup::upkeep::verify::{AcceptedGap, accept_losses, missing_end};
+use mainstay_backup::upkeep::verify::{AcceptedGap, FindingKind, accept_losses, missing_end};
 use mainstay_backup::{Finding, Repository, VerifyResult, verify, verify_latest};
 use mainstay_engine::{Lsn, TimelineId};
 use mainstay_node::codes::Exit;
@@ -166,13 +166,13 @@ fn text(o: &VerifyReport<'_>) -> String {
         0 => "nothing is missing, and there is no damage in the sample".to_owned(),
         n if o.is_past => format!("problems found: {n}; if the accident has caused them, choose an earlier time with --repository-at"),
         n if findings.iter().all(|f| f.object.starts_with("keys/")) => format!("problems found: {n}; see `mainstay runbook backups-deleted`"),
-        n if findings.iter().all(|f| f.problem == mainstay_backup::upkeep::verify::UNKNOWN_NAME) => {
+        n if findings.iter().all(|f| f.kind == FindingKind::UnknownName) => {
             format!("problems found: {n}; use the newest release, or move these objects away if Mainstay has not written them")
         }
         // A base backup does not upload a table or a manifest that can be read, unless the repository has a report of its damage.
         n => {
             let is_content = |f: &Finding| f.object.starts_with("sst/") || f.object.starts_with("manifest/");
-            let is_reused = |f: &Finding| !o.is_reported && is_content(f) && f.problem.starts_with("is damaged");
+            let is_reused = |f: &Finding| !o.is_reported && is_content(f) && f.kind == FindingKind::Damaged;
             let delete = if findings.iter().any(is_reused) { "delete damaged objects in sst/ and manifest/, and " } else { "" };
             let versions = if o.repository.starts_with("s3:") { "; if the nodes are lost, see `mainstay runbook backups-deleted`" } else { "" };
             let accept = if o.is_latest || !findings.iter().any(Finding::can_be_accepted) { "" } else { ". Bring back what is lost, or give it up with --accept-loss" };

@@ -6,7 +6,7 @@ use futures::{StreamExt, stream};
 use mainstay_engine::{Position, TimelineId};
 use ulid::Ulid;
 
-use super::{FROZEN, Verifier};
+use super::{FindingKind, Verifier};
 use crate::catalog::log_transfer::fetch_ahead;
 use crate::catalog::{LogSlice, PARALLEL_READS};
 use crate::error::{Error, Result};
@@ -57,9 +57,9 @@ impl Verifier {
                 name.timeline != timeline || header.prev_lsn != end.lsn || header.prev_chain == end.chain
             });
             if header.cluster != self.cluster {
-                self.report(name, "belongs to another cluster");
+                self.report(name, FindingKind::Misplaced, "belongs to another cluster");
             } else if !continues {
-                self.report(name, "does not continue the log object before it");
+                self.report(name, FindingKind::Misplaced, "does not continue the log object before it");
             }
         }
         Ok(())
@@ -85,7 +85,7 @@ impl Verifier {
                 Ok(()) => {}
                 Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
                 Err(e) if e.is_not_found() => self.report_content(&c, "it is missing").await?,
-                Err(e) if e.is_frozen() => self.report(c.name, FROZEN),
+                Err(e) if e.is_frozen() => self.report_frozen(&c.name),
                 Err(e) => return Err(e),
             }
         }
@@ -110,7 +110,7 @@ impl Verifier {
         while let Some((c, result)) = looked_up.next().await {
             match result {
                 Err(Error::Damaged { what, .. }) => self.report_content(&c, &what).await?,
-                Ok(true) => self.report(c.name, FROZEN),
+                Ok(true) => self.report_frozen(&c.name),
                 result => _ = result?,
             }
         }
@@ -120,7 +120,7 @@ impl Verifier {
     /// Reports a table or a manifest, unless its base backup was deleted meanwhile.
     async fn report_content(&mut self, c: &BlobToVerify, what: &str) -> Result<()> {
         if self.access.size(&ObjectName::Base(c.base)).await?.is_some() {
-            self.report(c.name, format!("is damaged: {what}; the base backup {} needs it", c.base));
+            self.report_damaged(&c.name, &format!("{what}; the base backup {} needs it", c.base));
         }
         Ok(())
     }

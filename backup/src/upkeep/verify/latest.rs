@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use mainstay_engine::TimelineId;
 
 use super::content::contents;
-use super::{Sample, Verifier, VerifyResult};
+use super::{FindingKind, Sample, Verifier, VerifyResult};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
@@ -34,7 +34,7 @@ pub async fn verify_latest(
         Err(Error::Gap { missing }) => {
             for Missing { timeline, first, last } in missing {
                 let problem = format!("lacks LSN {first}-{last}, so nothing from there on can be restored");
-                verifier.report(ListingScope::Log(timeline).path(), problem);
+                verifier.report(ListingScope::Log(timeline).path(), FindingKind::Missing, problem);
             }
         }
         Err(Error::Lost { object, why, .. }) => verifier.report_unusable(&object.to_string(), &why),
@@ -66,7 +66,7 @@ impl Verifier {
     /// Reports an object for the reason that a plan gives.
     fn report_unusable(&mut self, object: &str, why: &str) {
         let problem = why.strip_prefix(object).map(|rest| rest.trim_start().to_owned());
-        self.report(object, problem.unwrap_or_else(|| format!("is unusable: {why}")));
+        self.report(object, FindingKind::Unusable, problem.unwrap_or_else(|| format!("is unusable: {why}")));
     }
 
     async fn check_plan(&mut self, plan: &RestorePlan, progress: &(dyn Fn(u64, u64) + Send + Sync)) -> Result<()> {

@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use mainstay_engine::Lsn;
 use rangemap::RangeInclusiveSet;
 
-use super::{AcceptedGap, FROZEN, Finding, Verifier};
+use super::{AcceptedGap, Finding, FindingKind, Verifier};
 use crate::catalog::base::read_whole;
 use crate::catalog::inventory::{self, Items, LogRange};
 use crate::catalog::owners::{OwnerDoc, OwnershipState};
@@ -36,7 +36,7 @@ impl Finding {
     /// Returns the object, if the operator can give it up.
     fn acceptable(&self) -> Option<ObjectName> {
         use ObjectName::{Base, Epoch, Gap, Manifest, Point, Table, Timeline, Wal};
-        let name = ObjectName::parse(&self.object).filter(|_| self.problem != FROZEN)?;
+        let name = ObjectName::parse(&self.object).filter(|_| self.kind != FindingKind::Frozen)?;
         matches!(name, Base(_) | Point(_) | Table(_) | Manifest(_) | Wal(_) | Timeline(_) | Epoch(..) | Gap(..))
             .then_some(name)
     }
@@ -94,7 +94,8 @@ impl Verifier {
         let OwnershipState { owner, damage, .. } =
             OwnershipState::read(&self.access, self.cluster, &DocumentCache::default()).await?;
         if let Some((name, why)) = damage {
-            self.report(name, format!("cannot be read, so the order of the timelines is inferred: {why}"));
+            let problem = format!("cannot be read, so the order of the timelines is inferred: {why}");
+            self.report(name, FindingKind::Unusable, problem);
         }
         let inventory = inventory::read(&self.access).await?;
         let has_inventory = inventory.is_some();
@@ -106,7 +107,8 @@ impl Verifier {
             self.inventory.forget_expected();
         }
         if let Some(number) = self.inventory.lost_entry {
-            self.report(ObjectName::Inventory(number), "is missing or damaged, so other losses may go unnoticed");
+            let problem = "is missing or damaged, so other losses may go unnoticed";
+            self.report(ObjectName::Inventory(number), FindingKind::Unusable, problem);
         }
         self.out.accepted_losses = self.inventory.accepted_objects.iter().map(ToString::to_string).collect();
         Ok(owner)
@@ -125,7 +127,8 @@ impl Verifier {
         let (points, _) = self.access.list(ListingScope::Points).await?;
         let present: BTreeSet<_> = bases.iter().chain(&points).map(|listed| listed.name).collect();
         for name in &self.inventory.objects - &present {
-            self.report(name, "is missing, and the inventory has no record that it was deleted on purpose");
+            let problem = "is missing, and the inventory has no record that it was deleted on purpose";
+            self.report(name, FindingKind::Missing, problem);
         }
         self.read_documents(points, |d: &PointDoc| (d.cluster, ObjectName::Point(d.name)), |_, _| ()).await
     }
@@ -148,7 +151,8 @@ impl Verifier {
             let last = Lsn(*part.end());
             let epoch = archive.epochs.values().filter(|f| f.start_lsn <= first).map(|f| f.epoch).max();
             let name = WalName::new(timeline, epoch.unwrap_or_default(), first, last);
-            self.report(ObjectName::Wal(name), format!("is missing: nothing in LSN {first}-{last} can be restored"));
+            let problem = format!("is missing: nothing in LSN {first}-{last} can be restored");
+            self.report(ObjectName::Wal(name), FindingKind::Missing, problem);
         }
     }
 
