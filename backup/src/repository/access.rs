@@ -24,7 +24,7 @@ use super::directory::is_listed;
 use super::encryption::{Key, KeyRing, plain_size, stored_range};
 use super::failure::{explain_denial, full_text, kind_of, remedy_of};
 use super::listing::ListedObject;
-use super::patience::ReadRetrier;
+use super::read_retry::ReadRetrier;
 use super::versions::{self, PastBucket};
 use crate::error::{Error, Result, StoreKind, one_line};
 use crate::names::ObjectName;
