@@ -31,7 +31,7 @@ use object_store::{
 
 use crate::catalog::Catalog;
 use crate::names::ObjectName;
-use crate::owner::log_source::RecordSource;
+use crate::owner::log_source::{EpochBeginning, RecordSource};
 use crate::repository::access::RetryPolicy;
 use crate::repository::documents::{EpochDoc, FORMAT};
 use crate::repository::wal_object::WriterId;
@@ -237,14 +237,12 @@ impl MemoryLog {
 }
 
 impl RecordSource for MemoryLog {
-    fn epoch_start(&self, epoch: Epoch) -> Option<(Epoch, Lsn, CommitTs)> {
-        self.history
-            .lock()
-            .unwrap()
-            .records
-            .iter()
-            .find(|r| r.0.epoch >= epoch)
-            .map(|(at, _)| (at.epoch, at.lsn, at.ts))
+    fn epoch_start(&self, epoch: Epoch) -> Option<EpochBeginning> {
+        self.history.lock().unwrap().records.iter().find(|r| r.0.epoch >= epoch).map(|(at, _)| EpochBeginning {
+            epoch: at.epoch,
+            lsn: at.lsn,
+            ts: at.ts,
+        })
     }
 
     fn start(&self) -> mainstay_engine::Result<Position> {

@@ -4,6 +4,15 @@ use std::fmt;
 
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
+/// The records from `first` to `last`, including both.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LsnRange {
+    /// The first record.
+    pub first: Lsn,
+    /// The last record.
+    pub last: Lsn,
+}
+
 /// A range of LSNs that no usable log object contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Missing {
@@ -21,20 +30,33 @@ impl fmt::Display for Missing {
     }
 }
 
+/// The LSN of a record with its commit timestamp: the two ways to name the moment that a restore reaches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DatedLsn {
+    /// The LSN of the record.
+    pub lsn: Lsn,
+    /// The commit timestamp of the record.
+    pub ts: CommitTs,
+}
+
+impl fmt::Display for DatedLsn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "LSN {} ({})", self.lsn, utc(self.ts))
+    }
+}
+
 /// The range that can be restored, apart from gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// LSN and commit timestamp of the oldest base backup.
-    pub from: (Lsn, CommitTs),
-    /// LSN and commit timestamp at the end of the archive.
-    pub to: (Lsn, CommitTs),
+    /// The last record in the oldest base backup, or the first record of the cluster if the archive still has it.
+    pub from: DatedLsn,
+    /// The end of the archive.
+    pub to: DatedLsn,
 }
 
 impl fmt::Display for Window {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (from, from_ts) = self.from;
-        let (to, to_ts) = self.to;
-        write!(f, "LSN {from} ({}) to LSN {to} ({})", utc(from_ts), utc(to_ts))
+        write!(f, "{} to {}", self.from, self.to)
     }
 }
 

@@ -5,7 +5,7 @@ use mainstay_engine::{ClusterId, Epoch, Lsn, Position, TimelineId};
 
 use crate::catalog::owners::{BaseRef, OwnerDoc};
 use crate::catalog::timeline::read_timeline;
-use crate::catalog::{LogSlice, TimelineArchive, split_object_error};
+use crate::catalog::{LogCoverage, TimelineArchive, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::access::Access;
@@ -14,7 +14,6 @@ use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::{HEADER_BYTES, WalHeader};
 use crate::repository::{Repository, read_document};
-use crate::window::Missing;
 
 /// Maximum number of damaged objects to skip at the end of an archive. More than that are hardly an accident.
 const DAMAGED_MAX: usize = 16;
@@ -22,6 +21,24 @@ const DAMAGED_MAX: usize = 16;
 pub(crate) const AHEAD_US: i64 = 5_000_000;
 /// The lowest normal offset in microseconds: an upload rarely comes this long after its last write.
 pub(crate) const LATE_US: i64 = -60_000_000;
+
+/// The last upload to the archive of a timeline.
+#[derive(Clone, Copy, Debug)]
+pub struct LastUpload {
+    /// Where the archive ends.
+    pub end: Position,
+    /// When the store received that record, by its clock, in microseconds since the Unix epoch.
+    pub written_us: u64,
+}
+
+/// Where the archive of a timeline, or a part of it, ends.
+#[derive(Clone, Copy, Debug)]
+pub struct TimelineEnd {
+    /// The timeline.
+    pub timeline: TimelineId,
+    /// The last record.
+    pub end: Position,
+}
 
 /// Whether the time of a cluster was probably wrong, if a commit timestamp is this much after the moment at which the store received it.
 #[must_use]
@@ -68,15 +85,15 @@ pub fn archived_lsn_with<'a>(
 /// An error of the store, or `Damaged`.
 pub async fn time_offset(repository: &Repository, cluster: ClusterId, timeline: TimelineId) -> Result<Option<i64>> {
     let access = repository.access().await?;
-    let Some((end, written_us)) = last_upload(&access, cluster, timeline).await? else { return Ok(None) };
+    let Some(LastUpload { end, written_us }) = last_upload(&access, cluster, timeline).await? else { return Ok(None) };
     Ok(Some(end.ts.0.cast_signed().saturating_sub(written_us.cast_signed())))
 }
 
-/// Returns where the archive of a timeline ends, and when the store received that, in microseconds since the Unix epoch.
+/// Returns where the archive of a timeline ends, and when the store received that.
 ///
 /// # Errors
 /// An error of the store, or `Damaged`.
-pub async fn last_upload(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Option<(Position, u64)>> {
+pub async fn last_upload(access: &Access, cluster: ClusterId, timeline: TimelineId) -> Result<Option<LastUpload>> {
     EpochTailReader::open(access, cluster, timeline, None, &DocumentCache::default()).await?.last_upload().await
 }
 
@@ -127,7 +144,7 @@ impl<'a> EpochTailReader<'a> {
     async fn read_more(&mut self) -> Result<bool> {
         if self.unread.is_empty() && self.listed_from > Epoch(0) {
             let first_listed = ObjectName::Epoch(self.timeline, std::mem::take(&mut self.listed_from));
-            self.unread = self.access.list(ListingScope::EpochsOf(self.timeline)).await?.0;
+            self.unread = self.access.list_objects(ListingScope::EpochsOf(self.timeline)).await?;
             self.unread.retain(|listed| listed.name < first_listed);
         }
         let next = self.unread.split_off(self.unread.len().saturating_sub(self.archive.epochs.len().max(1)));
@@ -157,16 +174,16 @@ impl<'a> EpochTailReader<'a> {
         }
     }
 
-    pub(crate) async fn last_upload(&mut self) -> Result<Option<(Position, u64)>> {
+    pub(crate) async fn last_upload(&mut self) -> Result<Option<LastUpload>> {
         let end = self.end(Lsn::ZERO).await?;
         let epoch = self.archive.last().and_then(|slice| self.archive.epochs.get(&slice.name.epoch));
         let Some((end, epoch)) = end.zip(epoch) else { return Ok(None) };
-        let (log, _) = self.access.list_log(epoch, end.lsn, |_| false).await?;
-        Ok(log.iter().map(|listed| listed.written_us).min().map(|written_us| (end, written_us)))
+        let log = self.access.list_log(epoch, end.lsn, |_| false).await?.objects;
+        Ok(log.iter().map(|listed| listed.written_us).min().map(|written_us| LastUpload { end, written_us }))
     }
 
     /// Lists and returns the log in `from..=to`, and what is missing there.
-    pub(crate) async fn cover(&mut self, from: Lsn, to: Lsn) -> Result<(Vec<LogSlice>, Vec<Missing>)> {
+    pub(crate) async fn cover(&mut self, from: Lsn, to: Lsn) -> Result<LogCoverage> {
         self.read_back_to(from).await?;
         self.archive.list(self.access, self.timeline, from, to).await?;
         Ok(self.archive.cover(self.timeline, from, to))
@@ -200,7 +217,7 @@ pub(crate) async fn newest_bases(
         }
     }
     if found.is_empty() {
-        let mut listed = access.list(ListingScope::Bases).await?.0;
+        let mut listed = access.list_objects(ListingScope::Bases).await?;
         let mut newest = next_base(access, &mut listed, |_| true).await?;
         // The base backups from before the timeline need not be read.
         if newest.as_ref().is_some_and(|base| !is_own(base)) {
@@ -287,7 +304,7 @@ async fn end_of_usable(
         archive.list(access, timeline, from, Lsn::MAX).await?;
     }
     let is_done = |archive: &TimelineArchive, from| archive.last().is_some() || from <= first;
-    let mut bases = if is_done(archive, from) { Vec::new() } else { access.list(ListingScope::Bases).await?.0 };
+    let mut bases = if is_done(archive, from) { Vec::new() } else { access.list_objects(ListingScope::Bases).await? };
     while !is_done(archive, from) {
         // A timeline that is younger than the last base backup of another one is listed whole. The search must not read them all.
         let base = next_base(access, &mut bases, |base| base.timeline == timeline || base.at.lsn < first).await?;

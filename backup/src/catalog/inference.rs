@@ -11,7 +11,7 @@ use mainstay_engine::{CommitTs, Epoch, Lsn, TimelineId};
 
 use crate::catalog::log_transfer::{fetch_header, fetch_object};
 use crate::catalog::timeline::read_timeline;
-use crate::catalog::{Catalog, wal_object};
+use crate::catalog::{Catalog, WalRef, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
@@ -39,30 +39,42 @@ pub(crate) struct TimelineBeginning {
 }
 
 /// Orders timelines: a higher rank is newer.
-pub(crate) type TimelineRank = (Epoch, usize);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct TimelineRank {
+    /// The timeline's first epoch, or a higher one of a timeline that came before it.
+    epoch: Epoch,
+    /// Number of timelines in a row that came before it with that epoch.
+    steps: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RankedTimeline {
+    pub(crate) rank: TimelineRank,
+    pub(crate) timeline: TimelineId,
+}
 
 /// Returns timelines with their ranks, oldest first.
 ///
 /// Their first epochs order them, because a restore chooses one above all in the repository. A promotion continues the epochs of its
 /// own cluster, and a timeline may not have archived any yet. These rank just above the timelines that they have seen: those that
 /// were there before, and whose LSNs they have skipped.
-pub(crate) fn rank(mut all: Vec<TimelineBeginning>) -> Vec<(TimelineRank, TimelineId)> {
+pub(crate) fn rank(mut all: Vec<TimelineBeginning>) -> Vec<RankedTimeline> {
     all.sort_by_key(|b| (b.lsn.unwrap_or(Lsn::MAX), b.written_us));
     let mut ranked: Vec<(TimelineRank, TimelineBeginning)> = Vec::new();
     for this in all {
-        let above = ranked.iter().filter_map(|&((epoch, steps), other)| {
+        let above = ranked.iter().filter_map(|&(TimelineRank { epoch, steps }, other)| {
             let has_skipped = this.lsn.zip(other.lsn).map(|(own, seen)| own.0 - seen.0 >= TIMELINE_LSN_JUMP / 2);
             let is_later = has_skipped != Some(false) && this.written_us > other.written_us;
             // Some stores count only seconds.
             let may_be_later = has_skipped == Some(true) && this.written_us == other.written_us;
             let is_newer = is_later || this.parent == Some(other.timeline);
-            (is_newer || may_be_later).then_some((epoch, steps + usize::from(is_newer)))
+            (is_newer || may_be_later).then_some(TimelineRank { epoch, steps: steps + usize::from(is_newer) })
         });
-        let rank = above.fold((this.epoch.unwrap_or_default(), 0), TimelineRank::max);
+        let rank = above.fold(TimelineRank { epoch: this.epoch.unwrap_or_default(), steps: 0 }, TimelineRank::max);
         ranked.push((rank, this));
     }
     ranked.sort_by_key(|(rank, b)| (*rank, b.written_us));
-    ranked.into_iter().map(|(rank, b)| (rank, b.timeline)).collect()
+    ranked.into_iter().map(|(rank, b)| RankedTimeline { rank, timeline: b.timeline }).collect()
 }
 
 /// Returns the lowest epoch of a timeline among names that are in order.
@@ -95,8 +107,8 @@ impl Catalog {
     /// Returns the newest timeline, or several if their order is not known.
     pub(crate) fn inferred_newest(&self) -> Vec<TimelineId> {
         let ranked = rank(self.beginnings());
-        let top = ranked.last().map(|(rank, _)| *rank);
-        ranked.into_iter().filter(|(rank, _)| Some(*rank) == top).map(|(_, timeline)| timeline).collect()
+        let top = ranked.last().map(|newest| newest.rank);
+        ranked.into_iter().filter(|one| Some(one.rank) == top).map(|one| one.timeline).collect()
     }
 }
 
@@ -108,7 +120,7 @@ impl Repository {
     pub async fn timelines_by_age(&self) -> Result<Vec<TimelineId>> {
         let stored = self.stored(false).await?;
         let mut all = BTreeMap::new();
-        for ListedObject { name, written_us, .. } in stored.list(ListingScope::Timelines).await?.0 {
+        for ListedObject { name, written_us, .. } in stored.list_objects(ListingScope::Timelines).await? {
             if let ObjectName::Timeline(timeline) = name {
                 all.insert(timeline, TimelineBeginning { timeline, parent: None, epoch: None, lsn: None, written_us });
             }
@@ -116,7 +128,7 @@ impl Repository {
         if all.len() < 2 {
             return Ok(all.into_keys().collect());
         }
-        let (epochs, _) = stored.list(ListingScope::Epochs).await?;
+        let epochs = stored.list_objects(ListingScope::Epochs).await?;
         let opened = async { Ok((self.access().await?, self.verify_owner(None).await?.cluster)) };
         let opened = unless_transient(opened.await)?;
         for (&timeline, beginning) in &mut all {
@@ -128,7 +140,7 @@ impl Repository {
                 beginning.lsn = Some(doc.start_lsn);
             }
         }
-        Ok(rank(all.into_values().collect()).into_iter().map(|(_, timeline)| timeline).collect())
+        Ok(rank(all.into_values().collect()).into_iter().map(|one| one.timeline).collect())
     }
 }
 
@@ -165,7 +177,7 @@ pub(super) async fn check_ended(
         return Ok(());
     }
     let created = created_us(catalog, newer);
-    let (own_end, is_in_order) = last_created(access, catalog, older, &log).await?;
+    let LastCreated { time_us: own_end, is_in_order } = last_created(access, catalog, older, &log).await?;
     // A copy also shows in that a timeline has arrived much faster than it was written.
     let fork_us = catalog.archive(older).epochs.values().next().map_or(0, |epoch| epoch.prev.ts.0);
     let lasted_us = own_end.saturating_sub(created_us(catalog, older).max(fork_us));
@@ -176,7 +188,7 @@ pub(super) async fn check_ended(
     }
     let newer_log = newest_log(access, catalog, newer).await?;
     let (began, ended, latest) = match is_copy {
-        true => (created, own_end, last_created(access, catalog, newer, &newer_log).await?.0),
+        true => (created, own_end, last_created(access, catalog, newer, &newer_log).await?.time_us),
         false => (began, ended, last_written(catalog, newer, &newer_log)),
     };
     let time = |us| utc(CommitTs(us));
@@ -199,7 +211,7 @@ fn created_us(catalog: &Catalog, timeline: TimelineId) -> u64 {
 async fn newest_log(access: &Access, catalog: &Catalog, timeline: TimelineId) -> Result<Vec<ListedObject>> {
     let Some(epoch) = catalog.archive(timeline).epochs.values().next_back() else { return Ok(Vec::new()) };
     let from = catalog.last_base_on(access, timeline).await?.iter().map(|b| b.at.lsn).fold(epoch.start_lsn, Lsn::max);
-    let (mut log, _) = access.list_log(epoch, from, |_| false).await?;
+    let mut log = access.list_log(epoch, from, |_| false).await?.objects;
     log.retain(|listed| is_possible_size(listed.bytes));
     Ok(log)
 }
@@ -212,8 +224,8 @@ fn last_written(catalog: &Catalog, timeline: TimelineId, log: &[ListedObject]) -
 /// Whether a log object was written after this time. The time of a damaged one is that of its damage.
 async fn has_intact_after(access: &Access, log: &[ListedObject], time_us: u64) -> Result<bool> {
     let mut later: Vec<_> = log.iter().filter(|l| l.written_us > time_us).filter_map(wal_object).collect();
-    later.sort_unstable_by_key(|(_, bytes)| *bytes);
-    for (name, _) in later.iter().take(SUSPECTS_MAX) {
+    later.sort_unstable_by_key(|object| object.bytes);
+    for WalRef { name, .. } in later.iter().take(SUSPECTS_MAX) {
         match fetch_object(access, name).await {
             Err(Error::Damaged { .. }) => {}
             Err(e) if !e.is_unusable() => return Err(e),
@@ -223,19 +235,25 @@ async fn has_intact_after(access: &Access, log: &[ListedObject], time_us: u64) -
     Ok(later.len() > SUSPECTS_MAX)
 }
 
-/// Returns when a timeline was last written, by the times in its objects. Also returns whether a [`crate::upkeep::copy::Copier`] may have
-/// written them, which keeps their order.
+/// When a timeline was last written, by the times in its objects.
+struct LastCreated {
+    time_us: u64,
+    /// Whether a [`crate::upkeep::copy::Copier`] may have written the objects, which keeps their order.
+    is_in_order: bool,
+}
+
 async fn last_created(
     access: &Access,
     catalog: &Catalog,
     timeline: TimelineId,
     log: &[ListedObject],
-) -> Result<(u64, bool)> {
-    let header = match log.iter().filter_map(wal_object).max_by_key(|(name, _)| name.last) {
-        Some((name, _)) => unless_transient(fetch_header(access, catalog.repo.cluster, &name).await)?,
+) -> Result<LastCreated> {
+    let header = match log.iter().filter_map(wal_object).max_by_key(|object| object.name.last) {
+        Some(WalRef { name, .. }) => unless_transient(fetch_header(access, catalog.repo.cluster, &name).await)?,
         None => None,
     };
     let epochs = catalog.archive(timeline).epochs.values().map(|epoch| epoch.created_us);
     let times = epochs.chain(catalog.bases_on(timeline).map(|base| base.created_us));
-    Ok((times.chain(header.map(|h| h.max_ts.0)).max().unwrap_or_default(), header.is_none_or(|h| h.node == 0)))
+    let time_us = times.chain(header.map(|h| h.max_ts.0)).max().unwrap_or_default();
+    Ok(LastCreated { time_us, is_in_order: header.is_none_or(|h| h.node == 0) })
 }

@@ -46,7 +46,7 @@ pub(crate) async fn record_written(repository: &Repository, name: ObjectName) ->
 
 /// Records that the log of a timeline reaches the record `last`.
 pub(crate) async fn record_log(repository: &Repository, timeline: TimelineId, last: Lsn) -> Result<()> {
-    let (oldest, _) = oldest_log(&repository.access().await?, timeline).await?;
+    let oldest = oldest_log(&repository.access().await?, timeline).await?.records;
     let first = oldest.map_or(last, |oldest| oldest.first);
     append(repository, Change::Written(Items::of_log(LogRange { timeline, first, last }))).await
 }
@@ -106,7 +106,7 @@ pub(crate) async fn read(access: &Access) -> Result<Option<Inventory>> {
 async fn next_number(access: &Access) -> Result<u64> {
     // A directory is also listed when it is empty.
     for group in access.list_groups("inventory").await?.into_iter().rev() {
-        let (entries, _) = access.list(ListingScope::Inventory(group)).await?;
+        let entries = access.list_objects(ListingScope::Inventory(group)).await?;
         if let Some(ObjectName::Inventory(number)) = entries.last().map(|entry| entry.name) {
             return Ok(number.saturating_add(1));
         }
@@ -170,7 +170,7 @@ async fn whole_before(repository: &Repository, number: u64) -> Result<Change> {
 /// Returns what the repository has now.
 async fn present(repository: &Repository) -> Result<Items> {
     let access = repository.access().await?;
-    let (objects, (timelines, _)) = futures::try_join!(present_objects(&access), access.list_logs())?;
+    let (objects, logs) = futures::try_join!(present_objects(&access), access.list_logs())?;
     let cluster = repository.verify_owner(None).await?.cluster;
     let owner = OwnershipState::read(&access, cluster, &DocumentCache::default()).await?.owner;
     let earlier = owner.map(|owner| owner.earlier).unwrap_or_default();
@@ -179,13 +179,13 @@ async fn present(repository: &Repository) -> Result<Items> {
         let end = earlier.iter().find(|earlier| earlier.timeline == timeline).and_then(|earlier| earlier.end);
         present_log(repository, cluster, timeline, end.map_or(Lsn::ZERO, |end| end.lsn))
     };
-    let log: Vec<_> = stream::iter(timelines).map(log_of).buffered(PARALLEL_READS).try_collect().await?;
+    let log: Vec<_> = stream::iter(logs.timelines).map(log_of).buffered(PARALLEL_READS).try_collect().await?;
     Ok(Items { objects: objects.into_iter().collect(), log: log.into_iter().flatten().collect() })
 }
 
 async fn present_objects(access: &Access) -> Result<Vec<ObjectName>> {
-    let ((bases, _), (points, _)) =
-        futures::try_join!(access.list(ListingScope::Bases), access.list(ListingScope::Points))?;
+    let (bases, points) =
+        futures::try_join!(access.list_objects(ListingScope::Bases), access.list_objects(ListingScope::Points))?;
     Ok(bases.iter().chain(&points).map(|listed| listed.name).filter(is_listed_by_name).collect())
 }
 
@@ -196,19 +196,25 @@ async fn present_log(
     timeline: TimelineId,
     known: Lsn,
 ) -> Result<Option<LogRange>> {
-    let (oldest, has_more) = oldest_log(&repository.access().await?, timeline).await?;
+    let FirstLogPage { records: oldest, has_more } = oldest_log(&repository.access().await?, timeline).await?;
     let Some(oldest) = oldest.filter(|_| has_more) else { return Ok(oldest) };
     let end = split_object_error(archived_lsn(repository, cluster, timeline, known).await)?;
     Ok(Some(LogRange { last: end.ok().flatten().unwrap_or(oldest.last), ..oldest }))
 }
 
-/// Returns the records in the first page of a timeline's log objects, and whether there may be more.
-async fn oldest_log(access: &Access, timeline: TimelineId) -> Result<(Option<LogRange>, bool)> {
+/// What the first page of a timeline's log objects shows.
+struct FirstLogPage {
+    records: Option<LogRange>,
+    /// Whether another page may follow.
+    has_more: bool,
+}
+
+async fn oldest_log(access: &Access, timeline: TimelineId) -> Result<FirstLogPage> {
     let page = access.find(ListingScope::Log(timeline), LIST_PAGE, |_| Some(true)).await?;
-    let names = || page.iter().filter_map(wal_object).map(|(name, _)| name);
+    let names = || page.iter().filter_map(wal_object).map(|object| object.name);
     let first = names().map(|name| name.first).min();
     // A later epoch can cut off the end of an earlier one.
     let last = names().map(|name| (name.epoch, name.last)).max();
     let range = first.zip(last).map(|(first, (_, last))| LogRange { timeline, first, last });
-    Ok((range, page.len() >= LIST_PAGE))
+    Ok(FirstLogPage { records: range, has_more: page.len() >= LIST_PAGE })
 }

@@ -15,7 +15,7 @@ use crate::repository::wal_object::WriterId;
 impl Catalog {
     /// Returns all timelines, oldest first.
     pub(crate) fn ordered_timelines(&self) -> Vec<TimelineId> {
-        let mut all: Vec<_> = rank(self.beginnings()).into_iter().map(|(_, timeline)| timeline).collect();
+        let mut all: Vec<_> = rank(self.beginnings()).into_iter().map(|one| one.timeline).collect();
         all.sort_by_key(|timeline| self.owner.as_ref()?.order().position(|fenced| fenced == *timeline));
         all
     }
@@ -34,7 +34,9 @@ impl Catalog {
 
     fn ends_with(&self, timeline: TimelineId, epoch: Epoch) -> bool {
         let mut later = self.archive(timeline).epochs.range(epoch.next()..);
-        epoch > Epoch(0) && later.all(|(_, doc)| (doc.node, doc.incarnation) == WriterId::FENCED)
+        epoch > Epoch(0)
+            && later
+                .all(|(_, doc)| doc.node == WriterId::FENCED_NODE && doc.incarnation == WriterId::FENCED_INCARNATION)
     }
 
     /// Whether the last writer of an older timeline obeys fences. If so, none of its late uploads was confirmed.
@@ -85,6 +87,7 @@ pub(crate) async fn choose_timeline(
     if let Some(owner) = &catalog.owner {
         check_splits(&owner.splits(access).await?, chosen)?;
     }
+    // A fenced writer confirms nothing [I17], so its late uploads leave no doubt. Without a fence, they may be confirmed writes.
     for older in known.into_iter().filter(|t| *t != chosen && !catalog.is_fenced(*t)) {
         inference::check_ended(access, catalog, older, chosen).await?;
     }

@@ -7,12 +7,12 @@
 use futures::future::try_join_all;
 use mainstay_engine::{Lsn, TimelineId};
 
-use super::{TimelineArchive, wal_object};
+use super::{TimelineArchive, WalRef, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, UnknownNames, WalName};
 use crate::repository::access::Access;
 use crate::repository::documents::EpochDoc;
-use crate::repository::listing::{LIST_MAX, LIST_PAGE, ListedObject};
+use crate::repository::listing::{LIST_MAX, LIST_PAGE, ListedObject, Listing};
 use crate::repository::wal_object::RECORDS_MAX;
 
 /// Number of pages after which a listing is split.
@@ -33,30 +33,38 @@ pub(super) struct LogListing<'a> {
 /// The result of a log listing. An object can occur twice.
 #[derive(Default)]
 pub(super) struct ListedLog {
-    pub(super) objects: Vec<(WalName, u64)>,
+    pub(super) objects: Vec<WalRef>,
     pub(super) unknown: UnknownNames,
 }
 
 impl ListedLog {
-    fn add(&mut self, (listed, unknown): &(Vec<ListedObject>, UnknownNames)) {
-        self.objects.extend(listed.iter().filter_map(wal_object));
-        self.unknown.extend(unknown);
+    fn add(&mut self, listing: &Listing) {
+        self.objects.extend(listing.objects.iter().filter_map(wal_object));
+        self.unknown.extend(&listing.unknown);
     }
 }
 
 /// Returns the names in the last pages.
 fn tail(listed: &[ListedObject], pages: usize) -> impl Iterator<Item = WalName> {
-    listed.iter().rev().take(pages * LIST_PAGE).filter_map(wal_object).map(|(name, _)| name)
+    listed.iter().rev().take(pages * LIST_PAGE).filter_map(wal_object).map(|object| object.name)
 }
 
 fn end_of(names: impl Iterator<Item = WalName>) -> Lsn {
     names.map(|name| name.last).max().unwrap_or_default()
 }
 
-/// Returns where a listing has ended, and the number of LSNs in a page if the listing began at `start`.
-fn extent(listed: &[ListedObject], start: Lsn) -> (Lsn, u64) {
+/// How far a listing has come.
+struct Extent {
+    end: Lsn,
+    /// The average number of records that a page of names covers.
+    page_records: u64,
+}
+
+/// Returns the extent of a listing that began at `start`.
+fn extent(listed: &[ListedObject], start: Lsn) -> Extent {
     let end = end_of(tail(listed, listed.len()));
-    (end, end.0.saturating_sub(start.0) / listed.len().div_ceil(LIST_PAGE).max(1) as u64)
+    let pages = listed.len().div_ceil(LIST_PAGE).max(1) as u64;
+    Extent { end, page_records: end.0.saturating_sub(start.0) / pages }
 }
 
 impl LogListing<'_> {
@@ -70,10 +78,10 @@ impl LogListing<'_> {
         let is_enough = |listed: &[ListedObject]| is_long(listed) || self.is_enough(&found, listed);
         let start = self.access.list_log(self.epoch, self.first, is_enough).await?;
         found.add(&start);
-        if !is_long(&start.0) {
+        if !is_long(&start.objects) {
             return Ok(found);
         }
-        let end = self.list_sections(&mut found, extent(&start.0, self.first)).await?;
+        let end = self.list_sections(&mut found, extent(&start.objects, self.first)).await?;
         self.list_from(&mut found, end.min(self.last)).await?;
         // Sections are listed in any order, so they can miss both a merged object and the objects that it has replaced.
         if let Some(gap) = self.first_gap(&found, &[]).filter(|gap| *gap < end) {
@@ -88,9 +96,10 @@ impl LogListing<'_> {
         Ok(())
     }
 
-    /// Lists rounds of sections from `from` on. Returns the LSN at which the archive or the wanted range has ended, or at which the store
-    /// has proved to ignore their starts.
-    async fn list_sections(&self, found: &mut ListedLog, (mut from, mut page): (Lsn, u64)) -> Result<Lsn> {
+    /// Lists rounds of sections after the first listing. Returns the LSN at which the archive or the wanted range has ended,
+    /// or at which the store has proved to ignore their starts.
+    async fn list_sections(&self, found: &mut ListedLog, first: Extent) -> Result<Lsn> {
+        let Extent { end: mut from, page_records: mut page } = first;
         let mut sections = 4;
         while from < self.last && self.access.can_seek_in_listings() {
             // A section that is a little shorter than a page usually needs one request.
@@ -104,9 +113,9 @@ impl LogListing<'_> {
             let listings: Vec<_> = starts.iter().map(list).collect();
             for (listed, start) in try_join_all(listings).await?.iter().zip(starts) {
                 found.add(listed);
-                (from, page) = extent(&listed.0, start);
+                Extent { end: from, page_records: page } = extent(&listed.objects, start);
                 // The archive ended here. Later sections may have seen newer objects, but not those in between.
-                if from < end_after(start) || listed.0.len() < LIST_PAGE {
+                if from < end_after(start) || listed.objects.len() < LIST_PAGE {
                     return Ok(from.max(start));
                 }
             }
@@ -134,6 +143,6 @@ impl LogListing<'_> {
     fn first_gap(&self, found: &ListedLog, listed: &[ListedObject]) -> Option<Lsn> {
         let objects = found.objects.iter().copied().chain(listed.iter().filter_map(wal_object)).collect();
         let part = TimelineArchive { epochs: self.archive.epochs.clone(), objects, ..TimelineArchive::default() };
-        part.cover(self.timeline, self.first, self.last).1.first().map(|missing| missing.first)
+        part.cover(self.timeline, self.first, self.last).missing.first().map(|missing| missing.first)
     }
 }

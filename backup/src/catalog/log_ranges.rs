@@ -1,11 +1,12 @@
 //! Folds the names of a timeline's log objects into ranges of records, so that their number does not matter.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 use mainstay_engine::{Epoch, Lsn};
 use rangemap::RangeInclusiveSet;
 
-use crate::catalog::{LogSlice, TimelineArchive, wal_object};
+use crate::catalog::{LogSlice, TimelineArchive, WalRef, wal_object};
 use crate::error::Result;
 use crate::names::ObjectName;
 use crate::repository::access::Access;
@@ -30,7 +31,7 @@ pub(crate) struct LogRanges {
 impl LogRanges {
     /// Adds objects. `archive` has the epochs.
     pub(crate) fn add(&mut self, archive: &TimelineArchive, listed: &[ListedObject]) {
-        for (name, _) in listed.iter().filter_map(wal_object) {
+        for WalRef { name, .. } in listed.iter().filter_map(wal_object) {
             let last = self.named.entry(name.epoch).or_default();
             *last = name.last.max(*last);
         }
@@ -59,15 +60,18 @@ impl LogRanges {
         &self.records
     }
 
-    /// Returns the first slice and the last record.
-    pub(crate) fn ends(&self) -> Option<(LogSlice, Lsn)> {
-        self.first.zip(self.records.last().map(|range| Lsn(*range.end())))
+    pub(crate) const fn first_slice(&self) -> Option<LogSlice> {
+        self.first
     }
 
-    /// Returns the first and the last record of each gap in `from..=to`.
-    pub(crate) fn gaps(&self, from: Lsn, to: Lsn) -> impl DoubleEndedIterator<Item = (Lsn, Lsn)> + use<> {
+    pub(crate) fn last_record(&self) -> Option<Lsn> {
+        self.records.last().map(|range| Lsn(*range.end()))
+    }
+
+    /// Returns the gaps in `from..=to`.
+    pub(crate) fn gaps(&self, from: Lsn, to: Lsn) -> impl DoubleEndedIterator<Item = RangeInclusive<Lsn>> + use<> {
         let gaps: Vec<_> = if from <= to { self.records.gaps(&(from.0..=to.0)).collect() } else { Vec::new() };
-        gaps.into_iter().map(|gap| (Lsn(*gap.start()), Lsn(*gap.end())))
+        gaps.into_iter().map(|gap| Lsn(*gap.start())..=Lsn(*gap.end()))
     }
 
     /// Adds and returns the objects that the listing has missed. A listing is not atomic, so a gap counts only if a second one confirms it.
@@ -83,10 +87,11 @@ impl LogRanges {
         }
         doubtful.truncate(DOUBTFUL_GAPS);
         let mut missed = Vec::new();
-        for (epoch, (first, last)) in doubtful {
+        for (epoch, gap) in doubtful {
+            let (first, last) = gap.into_inner();
             // Later objects are left out, because they could have new gaps.
             let is_later = |listed: &ListedObject| matches!(listed.name, ObjectName::Wal(name) if name.first > last);
-            let (mut listed, _) = access.list_log(epoch, first, |listed| listed.last().is_some_and(is_later)).await?;
+            let mut listed = access.list_log(epoch, first, |listed| listed.last().is_some_and(is_later)).await?.objects;
             listed.retain(|listed| !is_later(listed) && is_possible_size(listed.bytes));
             self.add(archive, &listed);
             missed.extend(listed);

@@ -18,6 +18,20 @@ use crate::repository::wal_object::{HEADER_BYTES, OBJECT_BYTES_MAX, WalHeader, W
 /// Number of objects that are decompressed ahead of their reader. Each has at most 32 MiB, usually 4 MiB.
 const DECODED_AHEAD: usize = 2;
 
+/// A slice, and the verified log object that contains it.
+#[derive(Debug)]
+pub(crate) struct FetchedSlice {
+    pub(crate) slice: LogSlice,
+    pub(crate) object: WalObject,
+}
+
+/// The answer to one of the requests for a log object.
+struct DownloadedPart {
+    slice: LogSlice,
+    is_last: bool,
+    bytes: Result<Bytes>,
+}
+
 /// Uploads a log object. It replaces a damaged one with the same name.
 ///
 /// # Errors
@@ -85,7 +99,7 @@ pub(crate) async fn fetch_end(access: &Access, cluster: ClusterId, slice: &LogSl
 /// not end the stream. Dropping the stream cancels the downloads.
 ///
 /// Objects stay compressed until shortly before their turn, because their size says nothing about their records' size.
-pub(crate) fn fetch_ahead(access: Access, slices: Vec<LogSlice>) -> BoxStream<'static, Result<(LogSlice, WalObject)>> {
+pub(crate) fn fetch_ahead(access: Access, slices: Vec<LogSlice>) -> BoxStream<'static, Result<FetchedSlice>> {
     let limits = TransferLimiter::new(&access);
     let is_local = access.is_local();
     let reporter = access.clone();
@@ -93,12 +107,16 @@ pub(crate) fn fetch_ahead(access: Access, slices: Vec<LogSlice>) -> BoxStream<'s
     let downloads = requests.map(move |(slice, range)| {
         let access = access.clone();
         let Range { start, end } = range.clone().unwrap_or(0..slice.bytes);
-        (end - start, async move { Ok((slice, end == slice.bytes, download(&access, slice.name, range).await)) })
+        let part = async move {
+            let bytes = download(&access, slice.name, range).await;
+            Ok(DownloadedPart { slice, is_last: end == slice.bytes, bytes })
+        };
+        (end - start, part)
     });
     let mut received = Vec::new();
-    let join = move |part: Result<(LogSlice, bool, Result<Bytes>)>| {
+    let join = move |part: Result<DownloadedPart>| {
         std::future::ready(match part {
-            Ok((slice, is_last, bytes)) => {
+            Ok(DownloadedPart { slice, is_last, bytes }) => {
                 received.push(bytes);
                 is_last.then(|| received.drain(..).collect::<Result<Vec<_>>>().map(|parts| (slice, parts)))
             }
@@ -111,7 +129,7 @@ pub(crate) fn fetch_ahead(access: Access, slices: Vec<LogSlice>) -> BoxStream<'s
             Ok([whole]) => whole,
             Err(parts) => spawn_blocking(move || parts.concat().into()).await?,
         };
-        Ok((slice, decode(slice.name, bytes).await?))
+        Ok(FetchedSlice { slice, object: decode(slice.name, bytes).await? })
     };
     let report = move |verified| {
         let access = reporter.clone();

@@ -41,7 +41,7 @@ use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName, UnknownNames, WalName};
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary, EpochDoc, PositionDoc, RepoDoc, TimelineDoc};
-use crate::repository::listing::{LIST_PAGE, ListedObject};
+use crate::repository::listing::{LIST_PAGE, ListedObject, Listing};
 use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::number;
 use crate::repository::wal_object::is_possible_size;
@@ -74,6 +74,32 @@ pub struct LogSlice {
     pub to: Lsn,
 }
 
+/// A log object that a listing has shown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WalRef {
+    /// The name of the log object.
+    pub name: WalName,
+    /// Stored size of the object in bytes.
+    pub bytes: u64,
+}
+
+/// The usable log in a range of records.
+#[derive(Clone, Debug, Default)]
+pub struct LogCoverage {
+    /// The slices in order, without overlap.
+    pub slices: Vec<LogSlice>,
+    /// The gaps in order.
+    pub missing: Vec<Missing>,
+}
+
+impl LogCoverage {
+    /// Adds the coverage of a later range.
+    pub(crate) fn extend(&mut self, later: Self) {
+        self.slices.extend(later.slices);
+        self.missing.extend(later.missing);
+    }
+}
+
 /// Serializes a [`WalName`] as the name of its object.
 mod wal_name {
     use super::{ObjectName, WalName};
@@ -96,8 +122,8 @@ mod wal_name {
 pub struct TimelineArchive {
     /// How each epoch began.
     pub epochs: BTreeMap<Epoch, EpochDoc>,
-    /// The log objects that were listed, with their stored sizes.
-    pub objects: Vec<(WalName, u64)>,
+    /// The log objects that were listed.
+    pub objects: Vec<WalRef>,
     /// Names of log objects that are unknown, so that their records are not known either.
     pub unknown: UnknownNames,
     /// Log objects that a reader has found to be unusable.
@@ -150,7 +176,8 @@ impl TimelineArchive {
         records: RangeInclusive<Lsn>,
         max: usize,
     ) -> Result<Lsn> {
-        let ((from, mut upto), mut left) = (records.into_inner(), max);
+        let (from, mut upto) = records.into_inner();
+        let mut left = max;
         for epoch in self.epochs.values() {
             let first = from.max(epoch.start_lsn);
             let last = upto.min(self.epoch_end(epoch.epoch).prev());
@@ -163,8 +190,9 @@ impl TimelineArchive {
             }
             // One more page shows whether the last objects were merged.
             let wanted = left.next_multiple_of(LIST_PAGE);
-            let (listed, unknown) = access.list_first_log(epoch, first..=last, wanted + LIST_PAGE).await?;
-            let mut ends: Vec<_> = listed.iter().filter_map(wal_object).map(|(name, _)| name.last).collect();
+            let Listing { objects: listed, unknown } =
+                access.list_first_log(epoch, first..=last, wanted + LIST_PAGE).await?;
+            let mut ends: Vec<_> = listed.iter().filter_map(wal_object).map(|object| object.name.last).collect();
             ends.sort_unstable();
             self.objects.extend(listed.iter().filter_map(wal_object));
             self.unknown.extend(&unknown);
@@ -175,10 +203,10 @@ impl TimelineArchive {
             }
         }
         // An object that ends much later may have the missing records. The search for it also passes objects of later parts.
-        if let Some(gap) = self.cover(timeline, from, upto).1.last().filter(|_| upto < Lsn::MAX) {
+        if let Some(gap) = self.cover(timeline, from, upto).missing.last().filter(|_| upto < Lsn::MAX) {
             let mut later = Self { epochs: self.epochs.clone(), ..Self::default() };
             later.list(access, timeline, gap.last, gap.last).await?;
-            self.objects.extend(later.objects.into_iter().filter(|(name, _)| name.first <= gap.last));
+            self.objects.extend(later.objects.into_iter().filter(|object| object.name.first <= gap.last));
             self.unknown.extend(&later.unknown);
         }
         self.objects.sort_unstable();
@@ -192,6 +220,11 @@ impl TimelineArchive {
         self.epochs.range(epoch.next()..).map(|(_, f)| f.start_lsn).min().unwrap_or(Lsn::MAX)
     }
 
+    /// Whether a later epoch has begun.
+    pub(crate) fn has_ended(&self, epoch: Epoch) -> bool {
+        self.epoch_end(epoch) < Lsn::MAX
+    }
+
     /// Returns the ranges of the listed objects that are part of the history, by their names alone. An object only counts if
     /// its epoch has a document, which the archiver always writes first.
     pub(crate) fn listed_slices(&self) -> impl Iterator<Item = LogSlice> {
@@ -199,14 +232,14 @@ impl TimelineArchive {
     }
 
     /// Returns the ranges of `objects` that are part of the history of this timeline, by their names alone.
-    pub(crate) fn slices_of(&self, objects: impl Iterator<Item = (WalName, u64)>) -> impl Iterator<Item = LogSlice> {
+    pub(crate) fn slices_of(&self, objects: impl Iterator<Item = WalRef>) -> impl Iterator<Item = LogSlice> {
         let mut ranges = BTreeMap::new();
         let mut end = Lsn::MAX;
         for (&epoch, doc) in self.epochs.iter().rev() {
             ranges.insert(epoch, (doc.start_lsn, end.prev()));
             end = end.min(doc.start_lsn);
         }
-        objects.filter_map(move |(name, bytes)| {
+        objects.filter_map(move |WalRef { name, bytes }| {
             let &(start, end) = ranges.get(&name.epoch)?;
             let from = name.first.max(start);
             let to = name.last.min(end);
@@ -222,7 +255,7 @@ impl TimelineArchive {
     /// Returns slices that cover `from..=to` without overlap, and the ranges in between that no usable object contains.
     /// If `to` is `Lsn::MAX`, the range ends with the last object, even if that is unusable.
     #[must_use]
-    pub fn cover(&self, timeline: TimelineId, from: Lsn, to: Lsn) -> (Vec<LogSlice>, Vec<Missing>) {
+    pub fn cover(&self, timeline: TimelineId, from: Lsn, to: Lsn) -> LogCoverage {
         let to = if to == Lsn::MAX { self.listed_slices().map(|p| p.to).max().unwrap_or_default() } else { to };
         let mut usable: Vec<LogSlice> = self.listed_slices().filter(|p| self.is_usable(p)).collect();
         usable.sort_unstable_by_key(|p| (p.from, p.to));
@@ -248,7 +281,7 @@ impl TimelineArchive {
             missing.push(Missing { timeline, first: next, last });
             next = last.next();
         }
-        (chosen, missing)
+        LogCoverage { slices: chosen, missing }
     }
 
     /// Returns the last usable slice, where the archive of this timeline ends.
@@ -296,7 +329,7 @@ pub(crate) async fn is_without_data(repository: &Repository) -> Result<bool> {
     if owners.damage.is_some() || owners.owner.as_ref().is_some_and(knows_data) {
         return Ok(false);
     }
-    let logs: Vec<_> = access.list_logs().await?.0.into_iter().map(ListingScope::Log).collect();
+    let logs: Vec<_> = access.list_logs().await?.timelines.into_iter().map(ListingScope::Log).collect();
     for what in logs.into_iter().chain([ListingScope::Bases]) {
         if !access.find(what, LIST_PAGE, |_| Some(true)).await?.is_empty() {
             return Ok(false);
@@ -305,8 +338,8 @@ pub(crate) async fn is_without_data(repository: &Repository) -> Result<bool> {
     Ok(true)
 }
 
-pub(crate) fn wal_object(l: &ListedObject) -> Option<(WalName, u64)> {
-    if let ObjectName::Wal(name) = l.name { Some((name, l.bytes)) } else { None }
+pub(crate) fn wal_object(l: &ListedObject) -> Option<WalRef> {
+    if let ObjectName::Wal(name) = l.name { Some(WalRef { name, bytes: l.bytes }) } else { None }
 }
 
 pub(crate) fn timeline_ids(names: impl Iterator<Item = ObjectName>) -> Vec<TimelineId> {
@@ -328,14 +361,15 @@ struct Listings {
 
 impl Listings {
     async fn all(access: &Access) -> Result<Self> {
-        let ((timelines, mut unknown), (epochs, of_epochs), (bases, of_bases)) = try_join!(
-            access.list(ListingScope::Timelines),
-            access.list(ListingScope::Epochs),
-            access.list(ListingScope::Bases)
+        let (timelines, epochs, bases) = try_join!(
+            access.list_with_unknown(ListingScope::Timelines),
+            access.list_with_unknown(ListingScope::Epochs),
+            access.list_with_unknown(ListingScope::Bases)
         )?;
-        unknown.extend(&of_epochs);
-        unknown.extend(&of_bases);
-        Ok(Self { timelines, epochs, bases, unknown })
+        let mut unknown = timelines.unknown;
+        unknown.extend(&epochs.unknown);
+        unknown.extend(&bases.unknown);
+        Ok(Self { timelines: timelines.objects, epochs: epochs.objects, bases: bases.objects, unknown })
     }
 }
 
@@ -362,6 +396,13 @@ pub struct Catalog {
     pub(crate) unread: Option<UnreadDocuments>,
 }
 
+/// A catalog without the timeline and epoch documents that are unusable.
+struct SkippingRead {
+    catalog: Catalog,
+    /// Why each of those documents was skipped.
+    unusable: Vec<Error>,
+}
+
 impl Catalog {
     /// Reads the documents of a repository. Damaged base backups are ignored and reported in `problems`.
     /// [`Catalog::list_log`] adds log objects.
@@ -374,19 +415,18 @@ impl Catalog {
 
     /// Reads the documents of a repository, and downloads only those that are not in the cache.
     pub(crate) async fn load_with(repository: &Repository, documents: &DocumentCache) -> Result<Self> {
-        let (catalog, unusable) = Self::read(repository, documents).await?;
+        let SkippingRead { catalog, unusable } = Self::read(repository, documents).await?;
         unusable.into_iter().next().map_or(Ok(catalog), Err)
     }
 
-    /// Reads the catalog. Also returns the errors of the timeline and epoch documents that it had to skip.
-    async fn read(repository: &Repository, documents: &DocumentCache) -> Result<(Self, Vec<Error>)> {
+    /// Reads the catalog, and skips the timeline and epoch documents that are unusable.
+    async fn read(repository: &Repository, documents: &DocumentCache) -> Result<SkippingRead> {
         let repo = repository.verify_owner(None).await?;
         let access = repository.access().await?;
         let read = async { Self::from_listings(&access, repo.clone(), Listings::all(&access).await?, documents).await };
-        let ((mut catalog, unusable), owners) =
-            try_join!(read, OwnershipState::read(&access, repo.cluster, documents))?;
-        catalog.set_owner(owners);
-        Ok((catalog, unusable))
+        let (mut read, owners) = try_join!(read, OwnershipState::read(&access, repo.cluster, documents))?;
+        read.catalog.set_owner(owners);
+        Ok(read)
     }
 
     /// The newest settings for backups that the owner has recorded.
@@ -408,13 +448,13 @@ impl Catalog {
         self.owner = owner_of_all(owners, &timeline_ids(self.written.keys().copied()));
     }
 
-    /// Reads a catalog without an owner from `listings`. Also returns the errors of skipped timelines and epochs.
+    /// Reads a catalog without an owner from `listings`.
     async fn from_listings(
         access: &Access,
         repo: RepoDoc,
         listings: Listings,
         documents: &DocumentCache,
-    ) -> Result<(Self, Vec<Error>)> {
+    ) -> Result<SkippingRead> {
         let Listings { timelines, epochs, bases, unknown } = listings;
         let mut problems = Vec::new();
         if !unknown.is_empty() {
@@ -436,7 +476,8 @@ impl Catalog {
             archives.entry(epoch.timeline).or_default().epochs.insert(epoch.epoch, epoch);
         }
         let url = access.url().to_owned();
-        Ok((Self { url, repo, timelines, archives, bases, written, owner: None, problems, unread: None }, unusable))
+        let catalog = Self { url, repo, timelines, archives, bases, written, owner: None, problems, unread: None };
+        Ok(SkippingRead { catalog, unusable })
     }
 
     /// Adds the log objects of a timeline with records in `from..=to`.
@@ -539,7 +580,7 @@ impl Repository {
     pub async fn bases(&self) -> Result<Vec<BaseInfo>> {
         let repo = self.verify_owner(None).await?;
         let access = self.access().await?;
-        let (listed, _) = access.list(ListingScope::Bases).await?;
+        let listed = access.list_objects(ListingScope::Bases).await?;
         let mut problems = Vec::new();
         let mut bases = read_summaries(&access, repo.cluster, listed, &DocumentCache::default(), &mut problems).await?;
         for problem in problems {
@@ -558,7 +599,7 @@ mod tests {
     const T: TimelineId = TimelineId(7);
 
     fn archive(epochs: &[(u64, u64)], objects: &[(u64, u64, u64)]) -> TimelineArchive {
-        let name = |&(e, first, last)| (WalName::new(T, Epoch(e), Lsn(first), Lsn(last)), 300);
+        let name = |&(e, first, last)| WalRef { name: WalName::new(T, Epoch(e), Lsn(first), Lsn(last)), bytes: 300 };
         TimelineArchive {
             epochs: epochs.iter().map(|&(e, s)| (Epoch(e), epoch_doc(T, e, s))).collect(),
             objects: objects.iter().map(name).collect(),
@@ -573,7 +614,7 @@ mod tests {
     #[test]
     fn objects_of_a_deposed_primary_end_at_the_next_epoch() {
         let a = archive(&[(1, 1), (2, 21)], &[(1, 1, 10), (1, 11, 30), (1, 31, 40), (2, 21, 35)]);
-        let (slices, missing) = a.cover(T, Lsn(1), Lsn::MAX);
+        let LogCoverage { slices, missing } = a.cover(T, Lsn(1), Lsn::MAX);
         assert_eq!(ranges(&slices), [(1, 1, 10), (1, 11, 20), (2, 21, 35)]);
         assert_eq!(missing, []);
         assert_eq!(a.last().unwrap().to, Lsn(35));
@@ -582,13 +623,13 @@ mod tests {
     #[test]
     fn any_later_epoch_ends_an_epoch() {
         let a = archive(&[(1, 1), (3, 11)], &[(1, 1, 20), (3, 11, 12)]);
-        assert_eq!(ranges(&a.cover(T, Lsn(1), Lsn::MAX).0), [(1, 1, 10), (3, 11, 12)]);
+        assert_eq!(ranges(&a.cover(T, Lsn(1), Lsn::MAX).slices), [(1, 1, 10), (3, 11, 12)]);
     }
 
     #[test]
     fn an_object_of_an_undocumented_epoch_is_ignored() {
         let a = archive(&[(1, 1)], &[(1, 1, 10), (2, 11, 20)]);
-        let (slices, missing) = a.cover(T, Lsn(1), Lsn(20));
+        let LogCoverage { slices, missing } = a.cover(T, Lsn(1), Lsn(20));
         assert_eq!(ranges(&slices), [(1, 1, 10)]);
         assert_eq!(missing, [Missing { timeline: T, first: Lsn(11), last: Lsn(20) }]);
     }
@@ -596,10 +637,10 @@ mod tests {
     #[test]
     fn overlapping_records_are_used_once_and_every_gap_is_reported() {
         let a = archive(&[(1, 1)], &[(1, 5, 10), (1, 5, 7), (1, 8, 14), (1, 20, 25), (1, 30, 31)]);
-        let (slices, missing) = a.cover(T, Lsn(3), Lsn(40));
+        let LogCoverage { slices, missing } = a.cover(T, Lsn(3), Lsn(40));
         assert_eq!(ranges(&slices), [(1, 5, 10), (1, 11, 14), (1, 20, 25), (1, 30, 31)]);
         let gaps: Vec<_> = missing.iter().map(|m| (m.first.0, m.last.0)).collect();
         assert_eq!(gaps, [(3, 4), (15, 19), (26, 29), (32, 40)]);
-        assert_eq!(a.cover(T, Lsn(21), Lsn(22)).1, []);
+        assert_eq!(a.cover(T, Lsn(21), Lsn(22)).missing, []);
     }
 }

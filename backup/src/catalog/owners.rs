@@ -191,7 +191,7 @@ impl OwnerDoc {
         if self.earlier.is_empty() {
             return Ok(Vec::new());
         }
-        let (listed, _) = access.list(ListingScope::SplitsOf(self.fence.timeline)).await?;
+        let listed = access.list_objects(ListingScope::SplitsOf(self.fence.timeline)).await?;
         Ok(listed
             .iter()
             .filter_map(|l| if let ObjectName::Split(_, fenced) = l.name { Some(fenced) } else { None })
@@ -209,17 +209,23 @@ pub(crate) struct OwnershipState {
     pub(crate) is_withdrawn: bool,
     /// The newest record. If that is unusable, the repository is read like one of an older release until the next fence.
     pub(crate) owner: Option<OwnerDoc>,
-    /// The name of the newest record and why it is unusable, if it is.
-    pub(crate) damage: Option<(ObjectName, String)>,
+    /// Set if the newest record is unusable.
+    pub(crate) damage: Option<UnusableRecord>,
     /// When the store received the first version of the owner's record, in microseconds since the Unix epoch.
     pub(crate) recorded_us: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct UnusableRecord {
+    pub(crate) name: ObjectName,
+    pub(crate) why: String,
 }
 
 impl OwnershipState {
     pub(crate) async fn read(access: &Access, cluster: ClusterId, documents: &DocumentCache) -> Result<Self> {
         let mut this = Self::default();
         for group in access.list_groups("owner").await?.into_iter().rev() {
-            let (listed, _) = access.list(ListingScope::Owners(group)).await?;
+            let listed = access.list_objects(ListingScope::Owners(group)).await?;
             let find = |name| listed.iter().find(|l| l.name == name).copied();
             let record = listed.iter().rfind(|l| matches!(l.name, ObjectName::Owner(..)));
             if this.newest == 0 {
@@ -230,12 +236,13 @@ impl OwnershipState {
             }
             let Some(record) = record else { continue };
             this.recorded_us = find(ObjectName::Owner(number_of(record), 1)).unwrap_or(*record).written_us;
+            let unusable = |why| Some(UnusableRecord { name: record.name, why });
             match split_object_error(documents.read::<OwnerDoc>(access, *record).await)? {
                 Ok(doc) if (doc.fence.cluster, doc.fence.number) == (cluster, number_of(record)) => {
                     this.owner = Some(doc)
                 }
-                Ok(_) => this.damage = Some((record.name, "it belongs to another cluster or fence".to_owned())),
-                Err(e) => this.damage = Some((record.name, e.to_string())),
+                Ok(_) => this.damage = unusable("it belongs to another cluster or fence".to_owned()),
+                Err(e) => this.damage = unusable(e.to_string()),
             }
             break;
         }

@@ -7,13 +7,14 @@ use mainstay_engine::{Epoch, TimelineId};
 
 use super::base::read_summaries;
 use super::history::{bases, history};
-use super::{Catalog, Listings, read_epochs};
+use super::{Catalog, Listings, SkippingRead, read_epochs};
 use crate::catalog::owners::{BaseRef, OwnershipState};
 use crate::error::Result;
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::RepoDoc;
+use crate::repository::listing::Listing;
 use crate::repository::remembered::DocumentCache;
 
 impl Catalog {
@@ -21,8 +22,8 @@ impl Catalog {
     pub(crate) async fn load_since(repository: &Repository, timeline: TimelineId, base: BaseRef) -> Result<Self> {
         let repo = repository.verify_owner(None).await?;
         let access = repository.access().await?;
-        let ((mut timelines, unknown), epochs, bases) = try_join!(
-            access.list(ListingScope::Timelines),
+        let (Listing { objects: mut timelines, unknown }, epochs, bases) = try_join!(
+            access.list_with_unknown(ListingScope::Timelines),
             access.list_epochs_from(timeline, base.epoch),
             access.list_bases_from(base.id)
         )?;
@@ -91,7 +92,8 @@ impl Catalog {
     }
 
     async fn load_listed(access: &Access, repo: RepoDoc, listings: Listings) -> Result<Self> {
-        let (catalog, unusable) = Self::from_listings(access, repo, listings, &DocumentCache::default()).await?;
+        let SkippingRead { catalog, unusable } =
+            Self::from_listings(access, repo, listings, &DocumentCache::default()).await?;
         unusable.into_iter().next().map_or(Ok(catalog), Err)
     }
 }

@@ -11,14 +11,14 @@ use ulid::Ulid;
 use super::base::read_summaries;
 use super::end::next_base;
 use super::owners::{EarlierTimeline, OwnerDoc, OwnershipState};
-use super::salvage::{logged_epochs, logged_epochs_of};
-use super::{Catalog, Listings, PARALLEL_READS, owner_of_all, timeline_ids};
+use super::salvage::{LoggedEpoch, logged_epochs, logged_epochs_of};
+use super::{Catalog, Listings, PARALLEL_READS, SkippingRead, owner_of_all, timeline_ids};
 use crate::error::Result;
-use crate::names::{ListingScope, ObjectName, UnknownNames};
+use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseSummary, PositionDoc, RepoDoc};
-use crate::repository::listing::ListedObject;
+use crate::repository::listing::{ListedObject, Listing};
 use crate::repository::remembered::DocumentCache;
 
 /// A predicate: whether a base backup is early enough that the caller needs no older one.
@@ -129,19 +129,27 @@ impl Catalog {
         Box::pin(async move {
             let repo = &repository.verify_owner(None).await?;
             let access = &repository.access().await?;
-            let ((timelines, mut unknown), (unread, of_bases)) =
-                try_join!(access.list(ListingScope::Timelines), access.list(ListingScope::Bases))?;
-            unknown.extend(&of_bases);
-            let listed = Default::default();
-            let found = Default::default();
-            let problems = Default::default();
-            let mut bases = NewestBases { access, repo, documents, unread, listed, found, problems };
+            let (Listing { objects: timelines, mut unknown }, all_bases) = try_join!(
+                access.list_with_unknown(ListingScope::Timelines),
+                access.list_with_unknown(ListingScope::Bases)
+            )?;
+            unknown.extend(&all_bases.unknown);
+            let mut bases = NewestBases {
+                access,
+                repo,
+                documents,
+                unread: all_bases.objects,
+                listed: Vec::new(),
+                found: Vec::new(),
+                problems: Vec::new(),
+            };
             let now = repository.env().clock.wall();
             let ((), owners) =
                 try_join!(bases.read_back_to(is_early, now), OwnershipState::read(access, repo.cluster, documents))?;
             let all = timeline_ids(timelines.iter().map(|listed| listed.name));
             let owner = owner_of_all(owners, &all);
             bases.read_misnamed().await?;
+            // The owner's record names its newest base backup, even if a wrong clock has given that one an early name.
             if let Some(recorded) = owner.as_ref().and_then(|owner| owner.base) {
                 bases.read_from(ObjectName::Base(recorded.id)).await?;
             }
@@ -157,7 +165,8 @@ impl Catalog {
             if !is_selected {
                 return Ok(None);
             }
-            let (mut catalog, unusable) = Self::from_listings(access, repo.clone(), listings, documents).await?;
+            let SkippingRead { mut catalog, unusable } =
+                Self::from_listings(access, repo.clone(), listings, documents).await?;
             let NewestBases { unread, listed, found, problems, .. } = bases;
             catalog.bases = found;
             catalog.problems.extend(problems);
@@ -198,7 +207,10 @@ impl Catalog {
     /// Returns the last base backup of a timeline. If that was left out, this tries the last one before the next timeline began.
     pub(crate) async fn last_base_on(&self, access: &Access, timeline: TimelineId) -> Result<Option<BaseSummary>> {
         let last = self.bases_on(timeline).max_by_key(|base| base.at.lsn);
-        let (None, Some(own)) = (last, self.timelines.get(&timeline)) else { return Ok(last.copied()) };
+        if last.is_some() {
+            return Ok(last.copied());
+        }
+        let Some(own) = self.timelines.get(&timeline) else { return Ok(None) };
         let next_us = self.timelines.values().map(|doc| doc.created_us).filter(|us| *us > own.created_us).min();
         let during = own.created_us / 1000..=next_us.unwrap_or(u64::MAX) / 1000;
         let is_during =
@@ -216,7 +228,9 @@ async fn select_by_owner(owner: &OwnerDoc, bases: &NewestBases<'_>, listings: &m
         return Ok(false);
     };
     let logged = logged_epochs_of(bases.access, recent.clone()).await?;
-    let Some((mut epochs, unknown)) = list_epochs(bases.access, logged).await? else { return Ok(false) };
+    let Some(Listing { objects: mut epochs, unknown }) = list_epochs(bases.access, logged).await? else {
+        return Ok(false);
+    };
     // A writer of an older release ignores fences, and begins an epoch when it returns.
     let has_ended = |&EarlierTimeline { timeline, epoch, end }: &EarlierTimeline| {
         let is_later =
@@ -239,24 +253,23 @@ async fn select_by_owner(owner: &OwnerDoc, bases: &NewestBases<'_>, listings: &m
 }
 
 /// Lists all epochs. Returns `None` if one that was found to be `logged` lacks its document, which comes before its log.
-async fn list_epochs(
-    access: &Access,
-    logged: Vec<(TimelineId, Epoch)>,
-) -> Result<Option<(Vec<ListedObject>, UnknownNames)>> {
-    let (listed, unknown) = access.list(ListingScope::Epochs).await?;
-    let is_listed =
-        |(timeline, epoch)| listed.binary_search_by_key(&ObjectName::Epoch(timeline, epoch), |l| l.name).is_ok();
-    Ok(logged.into_iter().all(is_listed).then_some((listed, unknown)))
+async fn list_epochs(access: &Access, logged: Vec<LoggedEpoch>) -> Result<Option<Listing>> {
+    let listing = access.list_with_unknown(ListingScope::Epochs).await?;
+    let is_listed = |LoggedEpoch { timeline, epoch }| {
+        listing.objects.binary_search_by_key(&ObjectName::Epoch(timeline, epoch), |l| l.name).is_ok()
+    };
+    Ok(logged.into_iter().all(is_listed).then_some(listing))
 }
 
 /// Selects all timelines, and the epochs since the base backups. Of the older epochs, it selects those that say when their timeline began
 /// and ended. Returns false if an epoch lacks its document.
 async fn select_from_all(bases: &NewestBases<'_>, listings: &mut Listings) -> Result<bool> {
     let NewestBases { access, repo, documents, .. } = *bases;
-    let Some((listed, unknown)) = list_epochs(access, logged_epochs(access).await?).await? else { return Ok(false) };
+    let logged = logged_epochs(access).await?;
+    let Some(Listing { objects: listed, unknown }) = list_epochs(access, logged).await? else { return Ok(false) };
     listings.unknown.extend(&unknown);
     let only_timelines = Listings { timelines: listings.timelines.clone(), ..Listings::default() };
-    let timelines = Catalog::from_listings(access, repo.clone(), only_timelines, documents).await?.0.timelines;
+    let timelines = Catalog::from_listings(access, repo.clone(), only_timelines, documents).await?.catalog.timelines;
     let oldest = bases.found.iter().map(|base| base.at.lsn).min();
     let timeline_of =
         |l: &ListedObject| if let ObjectName::Epoch(timeline, _) = l.name { Some(timeline) } else { None };

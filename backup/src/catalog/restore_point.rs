@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::names::{ContentHash, ListingScope, ObjectName, POINT_NAME_MAX, PointName};
 use crate::repository::access::Access;
 use crate::repository::documents::{FORMAT, PointDoc};
-use crate::repository::listing::ListedObject;
+use crate::repository::listing::{ListedObject, Listing};
 use crate::repository::pin::Pin;
 use crate::repository::{Repository, create_document, read_document};
 
@@ -29,7 +29,7 @@ pub(crate) async fn read_points(access: &Access, cluster: ClusterId) -> Result<V
 
 /// Returns each restore point, or why it is unusable.
 pub(crate) async fn read_each_point(access: &Access, cluster: ClusterId) -> Result<Vec<Result<PointDoc>>> {
-    let (listed, unknown) = access.list(ListingScope::Points).await?;
+    let Listing { objects: listed, unknown } = access.list_with_unknown(ListingScope::Points).await?;
     if !unknown.is_empty() {
         return Err(Error::Unreadable(unknown.to_string()));
     }
@@ -38,7 +38,7 @@ pub(crate) async fn read_each_point(access: &Access, cluster: ClusterId) -> Resu
 
 /// Returns the base backups of the restore point with this name, and those of its namesakes.
 pub(crate) async fn bases_named(access: &Access, cluster: ClusterId, name: &str) -> Result<BTreeSet<Ulid>> {
-    let (mut listed, _) = access.list(ListingScope::Points).await?;
+    let mut listed = access.list_objects(ListingScope::Points).await?;
     let stem = namesake_stem(name);
     let may_match =
         |other: &str| other == name || other.strip_prefix(&stem).is_some_and(|h| h.len() == NAMESAKE_DIGITS);

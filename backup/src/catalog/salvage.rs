@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt, stream, try_join};
 use mainstay_engine::record::{Kind, TimelineStart};
 use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 
-use super::{Catalog, PARALLEL_READS, split_object_error, wal_object};
+use super::{Catalog, PARALLEL_READS, SkippingRead, split_object_error, wal_object};
 use crate::catalog::log_transfer::{fetch_header, fetch_object};
 use crate::catalog::timeline::read_timeline;
 use crate::error::{Error, Result};
@@ -38,9 +38,9 @@ impl Catalog {
         let access = repository.access().await?;
         // The errors of `read` say more.
         let logged = async { Ok(logged_epochs(&access).await) };
-        let ((mut catalog, unusable), logged) = try_join!(Self::read(repository, documents), logged)?;
+        let (SkippingRead { mut catalog, unusable }, logged) = try_join!(Self::read(repository, documents), logged)?;
         catalog.problems.extend(unusable.iter().map(|e| format!("{e}; it is ignored")));
-        for (timeline, epoch) in logged? {
+        for LoggedEpoch { timeline, epoch } in logged? {
             if !catalog.archive(timeline).epochs.contains_key(&epoch) {
                 catalog.rebuild_epoch(&access, timeline, epoch).await?;
             }
@@ -63,8 +63,9 @@ impl Catalog {
     }
 
     async fn rebuild_epoch(&mut self, access: &Access, timeline: TimelineId, epoch: Epoch) -> Result<()> {
-        let (listed, _) = access.list(ListingScope::Wal(timeline, epoch)).await?;
-        let Some((first, _)) = listed.iter().filter_map(wal_object).min_by_key(|(name, _)| name.first) else {
+        let listed = access.list_objects(ListingScope::Wal(timeline, epoch)).await?;
+        let Some(first) = listed.iter().filter_map(wal_object).map(|object| object.name).min_by_key(|name| name.first)
+        else {
             return Ok(());
         };
         let name = ObjectName::Epoch(timeline, epoch);
@@ -141,17 +142,23 @@ impl Catalog {
     }
 }
 
+/// An epoch that has log objects, with or without a document.
+pub(super) struct LoggedEpoch {
+    pub(super) timeline: TimelineId,
+    pub(super) epoch: Epoch,
+}
+
 /// Returns the epochs that have log objects.
-pub(super) async fn logged_epochs(access: &Access) -> Result<Vec<(TimelineId, Epoch)>> {
-    logged_epochs_of(access, Vec::from_iter(access.list_logs().await?.0)).await
+pub(super) async fn logged_epochs(access: &Access) -> Result<Vec<LoggedEpoch>> {
+    logged_epochs_of(access, Vec::from_iter(access.list_logs().await?.timelines)).await
 }
 
 /// Returns the epochs of `timelines` that have log objects.
-pub(super) async fn logged_epochs_of(access: &Access, timelines: Vec<TimelineId>) -> Result<Vec<(TimelineId, Epoch)>> {
+pub(super) async fn logged_epochs_of(access: &Access, timelines: Vec<TimelineId>) -> Result<Vec<LoggedEpoch>> {
     let listings: Vec<_> = timelines.into_iter().map(|timeline| epochs_of(access, timeline)).collect();
     stream::iter(listings).buffered(PARALLEL_READS).try_concat().await
 }
 
-async fn epochs_of(access: &Access, timeline: TimelineId) -> Result<Vec<(TimelineId, Epoch)>> {
-    Ok(access.list_epochs_with_log(timeline).await?.into_iter().map(|epoch| (timeline, epoch)).collect())
+async fn epochs_of(access: &Access, timeline: TimelineId) -> Result<Vec<LoggedEpoch>> {
+    Ok(access.list_epochs_with_log(timeline).await?.into_iter().map(|epoch| LoggedEpoch { timeline, epoch }).collect())
 }

@@ -25,7 +25,7 @@ use crate::upkeep::schedule::Schedule;
 use crate::{Error, Key, Repository, Result, Target, plan, restore};
 use status::SharedState;
 pub use status::Status;
-use thread::{BackupThread, CLOSE_TIMEOUT, OpenResult, OwnRuntime, on_own_thread};
+use thread::{BackupThread, CLOSE_TIMEOUT, OpenedWith, OwnRuntime, on_own_thread};
 
 /// Tells how well a [`Db`] is protected. Clones are cheap.
 ///
@@ -273,7 +273,7 @@ impl Builder {
 }
 
 impl CheckedOptions {
-    fn start(self, db: &Db, opened: Option<(OwnRuntime, OpenResult)>) -> Result<Backups> {
+    fn start(self, db: &Db, opened: Option<OpenedWith>) -> Result<Backups> {
         let shared = Arc::new(SharedState::default());
         db.start_archiver(|store| BackupThread::start(store, self, Arc::clone(&shared), opened))?;
         Ok(Backups(shared))

@@ -14,7 +14,7 @@ use mainstay_engine::{Db, Env, Lsn, Options};
 
 use super::local::last_write;
 use super::succeed::{SuccessionAttempt, is_latest};
-use super::thread::{OpenResult, OwnRuntime};
+use super::thread::{OpenResult, OpenedWith, OwnRuntime};
 use super::writer::writer_of;
 use super::{Backups, Builder, CheckedOptions};
 use crate::catalog::base::BaseInfo;
@@ -186,7 +186,7 @@ impl Attempt<'_> {
             is_alone,
             first_verdict: tell,
         };
-        let backups = self.checked.start(&db, Some((self.runtime, opened)))?;
+        let backups = self.checked.start(&db, Some(OpenedWith { runtime: self.runtime, result: opened }))?;
         let timeout = if is_alone { Duration::ZERO } else { OWNER_TIMEOUT };
         match first_verdict.recv_timeout(timeout) {
             Ok(Verdict::Current | Verdict::Disputed(_)) => Ok((db, backups)),

@@ -54,16 +54,16 @@ pub(super) struct SuccessionAttempt<'a> {
 }
 
 impl SuccessionAttempt<'_> {
-    /// Waits until the owner has closed or has been silent for `enough`. Returns the number of the next fence, if it may be
-    /// created already.
-    async fn wait(&mut self, cluster: ClusterId, enough: Duration) -> Result<Option<u64>> {
+    /// Waits until the owner has closed or counts as gone, or only until it has been silent for `enough`. Returns the number of the
+    /// next fence, if it may be created already.
+    async fn wait(&mut self, cluster: ClusterId, enough: Option<Duration>) -> Result<Option<u64>> {
         let began = Instant::now();
         let mut pause = PAUSE_MIN;
         loop {
             let waited = began.elapsed();
             match self.claimant.fence_timing(cluster, self.decision).await? {
                 FenceTiming::Now(number) => return Ok(Some(number)),
-                FenceTiming::Later { quiet, .. } if quiet >= enough => return Ok(None),
+                FenceTiming::Later { quiet, .. } if enough.is_some_and(|enough| quiet >= enough) => return Ok(None),
                 FenceTiming::Later { quiet, .. } if waited.saturating_sub(quiet) >= scaled(QUIET_TIME) => {
                     return Err(Error::Owned(self.repository.url().to_owned()));
                 }
@@ -74,7 +74,7 @@ impl SuccessionAttempt<'_> {
     }
 
     pub(super) async fn fence(mut self, own: Identity) -> Result<()> {
-        if let Some(number) = self.wait(own.cluster, Duration::MAX).await?
+        if let Some(number) = self.wait(own.cluster, None).await?
             && self.claimant.fence_early(own, number).await?
         {
             Ok(())
@@ -95,7 +95,7 @@ impl SuccessionAttempt<'_> {
             found => own.cluster = found?.cluster,
         }
         // The time in which the store must work overlaps the download.
-        self.wait(own.cluster, scaled(QUIET_TIME)).await?;
+        self.wait(own.cluster, Some(scaled(QUIET_TIME))).await?;
         let mut round = Instant::now();
         let Some(plan) = latest(repository).await? else {
             self.fence(own).await?;

@@ -77,6 +77,12 @@ pub(super) struct BackupThread {
     thread: Option<JoinHandle<()>>,
 }
 
+/// What the opening of a database passes on to its thread.
+pub(super) struct OpenedWith {
+    pub(super) runtime: OwnRuntime,
+    pub(super) result: OpenResult,
+}
+
 impl BackupThread {
     /// Starts the thread. It reuses the runtime in `opened`, which owns the connections of the repository.
     #[expect(clippy::disallowed_methods, reason = "see the module")]
@@ -84,11 +90,11 @@ impl BackupThread {
         store: &Arc<Store>,
         options: CheckedOptions,
         shared: Arc<SharedState>,
-        opened: Option<(OwnRuntime, OpenResult)>,
+        opened: Option<OpenedWith>,
     ) -> mainstay_engine::Result<Self> {
         let closing = CancellationToken::new();
         let dir = store.dir().to_owned();
-        let (runtime, opened) = opened.unzip();
+        let (runtime, opened) = opened.map(|opened| (opened.runtime, opened.result)).unzip();
         let alone = format!("nothing is backed up: {} is out of reach", options.repository.url());
         let worker = BackupWorker::new(store, options, Arc::clone(&shared), closing.clone());
         let closed = closing.clone();

@@ -21,7 +21,7 @@ use crate::catalog::base::BaseInfo;
 use crate::catalog::settings::{KEY, SettingsRecord};
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
-use crate::owner::log_source::RecordSource;
+use crate::owner::log_source::{EpochBeginning, RecordSource};
 use crate::owner::succession::{OperatorDecision, WaitReason};
 use crate::owner::{Claimant, Fence, Verdict, WriterInfo, WriterRole};
 use crate::repository::new_ulid;
@@ -205,7 +205,8 @@ impl BackupWorker {
 
     /// Does the work of the owner until the database has closed, or is fenced.
     async fn own(&self, supervisor: &Supervisor) -> Result<()> {
-        let (ArchiveSource { store, repository, writer, .. }, archived) = (&self.source, &self.shared.archived);
+        let ArchiveSource { store, repository, writer, .. } = &self.source;
+        let archived = &self.shared.archived;
         let stop = CancellationToken::new();
         let last_records = async {
             remember(store, writer.epoch, RepositoryRole::First(repository)).await;
@@ -316,7 +317,7 @@ impl BackupWorker {
 
 fn id_of(store: &Store, log: &StoreLog) -> WriterId {
     let own = store.identity();
-    let (epoch, _, began) = log.epoch_start(store.log().last().epoch).unwrap_or_default();
+    let EpochBeginning { epoch, ts: began, .. } = log.epoch_start(store.log().last().epoch).unwrap_or_default();
     // Node 0 stands for a copy in a repository.
     WriterId { cluster: own.cluster, timeline: own.timeline, epoch, node: 1, incarnation: began.0 }
 }

@@ -15,12 +15,14 @@ use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::fetch_header;
 use crate::catalog::{Catalog, LogSlice, NAMES_AHEAD, PARALLEL_READS, TimelineArchive, split_object_error, wal_object};
 use crate::error::Result;
+use crate::evidence::objectives::intervals::TimeSpan;
 use crate::names::ObjectName;
 use crate::repository::Repository;
 use crate::repository::access::Access;
 use crate::repository::documents::BaseSummary;
 use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
+use crate::window::DatedLsn;
 
 const SECOND_US: u64 = 1_000_000;
 /// Stands in for a missing RPO when uploads are grouped.
@@ -52,22 +54,22 @@ pub struct UploadRun {
 /// Returns what `uploads`, which are in order, prove about the parts of a period for which `known` has no record.
 #[must_use]
 pub fn prove(known: &ObjectiveHistory, from_us: u64, to_us: u64, uploads: &[UploadRun]) -> ObjectiveHistory {
-    prove_in(known, &known.gaps(from_us, to_us), (from_us, to_us), uploads)
+    prove_in(known, &known.gaps(from_us, to_us), TimeSpan { from_us, to_us }, uploads)
 }
 
 /// Returns what `uploads` prove about the parts of `gaps` (for the RPO and the RTO) between two times.
 fn prove_in(
     known: &ObjectiveHistory,
-    gaps: &[Vec<(u64, u64)>; 2],
-    (from_us, to_us): (u64, u64),
+    gaps: &[Vec<TimeSpan>; 2],
+    TimeSpan { from_us, to_us }: TimeSpan,
     uploads: &[UploadRun],
 ) -> ObjectiveHistory {
     let to_us = to_us.min(uploads.last().map_or(0, |last| last.last_us));
     let [exposure, restore] = gaps.each_ref().map(|gaps| between(gaps, from_us, to_us));
-    let in_gaps = |gaps: Vec<(u64, u64)>, objective: usize| {
-        let each = gaps.into_iter().flat_map(|(from_us, to_us)| {
-            let all = intervals(known, (from_us, to_us), uploads).into_iter();
-            let all = flatten(all.filter_map(|both| both.get(objective)?.within(from_us, to_us)));
+    let in_gaps = |gaps: Vec<TimeSpan>, objective: usize| {
+        let each = gaps.into_iter().flat_map(|gap| {
+            let all = intervals(known, gap, uploads).into_iter();
+            let all = flatten(all.filter_map(|both| both.get(objective)?.within(gap.from_us, gap.to_us)));
             all.into_iter().filter(|i| i.state == State::Measured)
         });
         each.collect()
@@ -75,12 +77,17 @@ fn prove_in(
     ObjectiveHistory { exposure: in_gaps(exposure, 0), restore: in_gaps(restore, 1), ..ObjectiveHistory::default() }
 }
 
-fn between(gaps: &[(u64, u64)], from_us: u64, to_us: u64) -> Vec<(u64, u64)> {
-    gaps.iter().map(|(from, to)| (from_us.max(*from), to_us.min(*to))).filter(|(from, to)| from < to).collect()
+fn between(gaps: &[TimeSpan], from_us: u64, to_us: u64) -> Vec<TimeSpan> {
+    let parts = gaps.iter().map(|gap| TimeSpan { from_us: from_us.max(gap.from_us), to_us: to_us.min(gap.to_us) });
+    parts.filter(|part| part.from_us < part.to_us).collect()
 }
 
 /// Returns what each of the uploads says about the RPO and the RTO in a gap.
-fn intervals(known: &ObjectiveHistory, (from_us, to_us): (u64, u64), uploads: &[UploadRun]) -> Vec<[Interval; 2]> {
+fn intervals(
+    known: &ObjectiveHistory,
+    TimeSpan { from_us, to_us }: TimeSpan,
+    uploads: &[UploadRun],
+) -> Vec<[Interval; 2]> {
     let Some(summary) = known.known_at(from_us, |summary| Some(*summary)) else { return Vec::new() };
     let last_us = from_us.saturating_add(SUMMARY_DELAY_US);
     if summary.is_unrestorable || known.known_at(last_us, |summary| Some(summary.is_unrestorable)) == Some(true) {
@@ -99,6 +106,7 @@ fn intervals(known: &ObjectiveHistory, (from_us, to_us): (u64, u64), uploads: &[
         let written_us = latest_us(upload.written_us, behind_us);
         let interval = |end_us: u64, ms: Option<u64>, objective_ms: Option<u64>| {
             let is_good = ms.is_some_and(|ms| objective_ms.is_none_or(|objective| ms <= objective));
+            // The object may have no write of a client, so a value above the objective proves no miss.
             let state = if is_good { State::Measured } else { State::Unknown };
             Interval { worst_ms: ms, is_upper_bound: true, ..Interval::new(start_us, end_us, state, objective_ms) }
         };
@@ -135,7 +143,7 @@ impl Repository {
             let gaps = known.gaps(from_us, to_us);
             let mut proved = ObjectiveHistory::default();
             let both = gaps.concat();
-            let Some(first_us) = both.iter().map(|(from, _)| *from).min().filter(|_| !known.summaries.is_empty())
+            let Some(first_us) = both.iter().map(|gap| gap.from_us).min().filter(|_| !known.summaries.is_empty())
             else {
                 return Ok(proved);
             };
@@ -143,11 +151,16 @@ impl Repository {
             let catalog = Catalog::load_back_to(self, &DocumentCache::default(), &is_early).await?;
             let mut search =
                 Search { access: &self.access().await?, catalog: &catalog, known, groups_left: GROUPS_MAX };
-            for (base, until_us) in starts(&catalog) {
+            for RestoreStart { base, until_us } in starts(&catalog) {
                 let inside = between(&both, base.created_us, until_us);
                 if !inside.is_empty() && search.groups_left > 0 {
                     let uploads = search.uploads(&base, &inside).await?;
-                    proved.extend(prove_in(known, &gaps, (base.created_us, until_us), &uploads));
+                    proved.extend(prove_in(
+                        known,
+                        &gaps,
+                        TimeSpan { from_us: base.created_us, to_us: until_us },
+                        &uploads,
+                    ));
                 }
             }
             Ok(proved)
@@ -155,8 +168,13 @@ impl Repository {
     }
 }
 
-/// Returns each base backup, and until when a restore would have started from it.
-fn starts(catalog: &Catalog) -> Vec<(BaseInfo, u64)> {
+/// A base backup, and until when a restore would have started from it.
+struct RestoreStart {
+    base: BaseInfo,
+    until_us: u64,
+}
+
+fn starts(catalog: &Catalog) -> Vec<RestoreStart> {
     let timelines = catalog.ordered_timelines();
     let of_timeline = |(at, timeline): (usize, &TimelineId)| {
         // What a replaced cluster goes on writing says nothing about its successor.
@@ -167,7 +185,7 @@ fn starts(catalog: &Catalog) -> Vec<(BaseInfo, u64)> {
         let with_end = |base: BaseInfo| {
             let end_us = until_us;
             until_us = until_us.min(base.created_us);
-            (base, end_us)
+            RestoreStart { base, until_us: end_us }
         };
         own.map(with_end).collect::<Vec<_>>()
     };
@@ -197,6 +215,18 @@ enum GroupKind {
     Elsewhere,
 }
 
+/// A slice, and a time at which the store had its object.
+struct DatedSlice {
+    slice: LogSlice,
+    written_us: u64,
+}
+
+struct DatedSlices {
+    objects: Vec<DatedSlice>,
+    /// Whether these are only the first ones, because there are many.
+    has_more: bool,
+}
+
 struct Search<'a> {
     access: &'a Access,
     catalog: &'a Catalog,
@@ -206,25 +236,25 @@ struct Search<'a> {
 
 impl Search<'_> {
     /// Returns the uploads after a base backup that decide the exposure in `gaps`.
-    async fn uploads(&mut self, base: &BaseInfo, gaps: &[(u64, u64)]) -> Result<Vec<UploadRun>> {
-        let from_us = gaps.iter().map(|(from, _)| *from).min().unwrap_or(0);
-        let to_us = gaps.iter().map(|(_, to)| *to).max().unwrap_or(0);
+    async fn uploads(&mut self, base: &BaseInfo, gaps: &[TimeSpan]) -> Result<Vec<UploadRun>> {
+        let from_us = gaps.iter().map(|gap| gap.from_us).min().unwrap_or(0);
+        let to_us = gaps.iter().map(|gap| gap.to_us).max().unwrap_or(0);
         let rpo_ms = self.known.known_at(from_us, |summary| Some(summary.rpo_ms)).flatten();
         let horizon_us = rpo_ms.map_or(HORIZON_US, |ms| ms.saturating_mul(1000));
         let behind_us = store_behind_us(self.known, from_us);
         let until_us = to_us.saturating_add(horizon_us);
         let is_in_gap = |written_us: u64| {
-            gaps.iter().any(|(from, to)| {
-                latest_us(written_us, behind_us) >= *from && written_us <= to.saturating_add(horizon_us)
+            gaps.iter().any(|gap| {
+                latest_us(written_us, behind_us) >= gap.from_us && written_us <= gap.to_us.saturating_add(horizon_us)
             })
         };
         let mut groups = Vec::<Group>::new();
         let mut in_gaps = 0;
         let mut after = Some(base.lsn);
         while let Some(lsn) = after.filter(|_| groups.len() <= self.groups_left) {
-            let (objects, has_more) = self.list(base.timeline, lsn, until_us).await?;
-            after = objects.last().filter(|_| has_more).map(|(slice, _)| slice.to);
-            for (slice, us) in objects {
+            let DatedSlices { objects, has_more } = self.list(base.timeline, lsn, until_us).await?;
+            after = objects.last().filter(|_| has_more).map(|last| last.slice.to);
+            for DatedSlice { slice, written_us: us } in objects {
                 let kind = match groups.last().map(|group| group.kind) {
                     _ if is_in_gap(us) => GroupKind::InGap,
                     Some(GroupKind::InGap) => GroupKind::AfterGap,
@@ -242,8 +272,8 @@ impl Search<'_> {
                     Some(group) => {
                         group.last = slice;
                         group.written_us = group.written_us.max(us);
-                        group.bytes = group.bytes + bytes;
-                        group.objects = group.objects + 1;
+                        group.bytes += bytes;
+                        group.objects += 1;
                     }
                     None => groups.push(Group {
                         first: slice,
@@ -271,24 +301,23 @@ impl Search<'_> {
         let reads = ends.map(|(first, last)| async move {
             let start = header(first).await?.ok();
             let end = if first == last { start } else { header(last).await?.ok() };
-            Result::Ok(start.zip(end).map(|(start, end)| (first.from, last.to, start.min_ts.0, end.max_ts.0)))
+            Result::Ok(start.zip(end).map(|(start, end)| (first.from, last.to, start.min_ts, end.max_ts)))
         });
         let headers: Vec<_> = stream::iter(reads.collect::<Vec<_>>()).buffered(PARALLEL_READS).try_collect().await?;
-        let mut end = (base.lsn, base.ts.0);
+        let mut end = DatedLsn { lsn: base.lsn, ts: base.ts };
         let mut size = RestoreSize::of_base(base);
         let uploads = groups.iter().zip(headers).map_while(|(group, header)| {
-            let (from, to, first_us, last_us) = header?;
-            let prev = std::mem::replace(&mut end, (to, last_us));
+            let (from, to, first, last) = header?;
+            let prev = std::mem::replace(&mut end, DatedLsn { lsn: to, ts: last });
             size = size.with_log(group.bytes, group.objects);
-            let written_us = group.written_us;
-            Some(UploadRun { prev_us: (from <= prev.0.next()).then_some(prev.1), first_us, last_us, written_us, size })
+            let prev_us = (from <= prev.lsn.next()).then_some(prev.ts.0);
+            Some(UploadRun { prev_us, first_us: first.0, last_us: last.0, written_us: group.written_us, size })
         });
         Ok(uploads.collect())
     }
 
-    /// Returns the log objects after a record, with the times of their uploads, up to the first one after `until_us`. If they are many,
-    /// it returns only the first ones, and true.
-    async fn list(&self, timeline: TimelineId, after: Lsn, until_us: u64) -> Result<(Vec<(LogSlice, u64)>, bool)> {
+    /// Returns the log objects after a record, with the times of their uploads, up to the first one after `until_us`.
+    async fn list(&self, timeline: TimelineId, after: Lsn, until_us: u64) -> Result<DatedSlices> {
         let archive = self.catalog.archive(timeline);
         let is_enough = |listed: &[ListedObject]| {
             listed.len() >= NAMES_AHEAD
@@ -297,7 +326,7 @@ impl Search<'_> {
         let mut listed = Vec::new();
         for epoch in archive.epochs.values().filter(|epoch| archive.epoch_end(epoch.epoch) > after.next()) {
             if !is_enough(&listed) {
-                listed.extend(self.access.list_log(epoch, after.next(), is_enough).await?.0);
+                listed.extend(self.access.list_log(epoch, after.next(), is_enough).await?.objects);
             }
         }
         listed.sort_unstable();
@@ -316,14 +345,15 @@ impl Search<'_> {
         // The time of the last one may depend on an object that is not listed yet.
         let certain = slices.len().saturating_sub(has_more.into());
         for (at, slice) in slices.iter().enumerate().take(certain).filter(|(_, slice)| slice.to > after) {
+            // A store may date a large object by the start of its upload. The next upload began only after that one had ended.
             let dated = if slice.bytes > SMALL_BYTES { slices.get(at + 1) } else { Some(slice) };
             let Some(us) = dated.and_then(written_us) else { break };
-            timed.push((*slice, us));
+            timed.push(DatedSlice { slice: *slice, written_us: us });
             if us > until_us {
-                return Ok((timed, false));
+                return Ok(DatedSlices { objects: timed, has_more: false });
             }
         }
-        Ok((timed, has_more))
+        Ok(DatedSlices { objects: timed, has_more })
     }
 }
 

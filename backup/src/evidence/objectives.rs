@@ -20,7 +20,7 @@ use crate::repository::access::Access;
 use crate::repository::documents::{Document, FORMAT};
 use crate::repository::listing::ListedObject;
 use crate::repository::{Repository, create_document, read_document};
-use intervals::{Interval, flatten, gaps};
+use intervals::{Interval, TimeSpan, flatten, gaps};
 use spans::SpanTotals;
 
 const DAY_US: u64 = 24 * 3_600_000_000;
@@ -123,7 +123,10 @@ impl ObjectiveHistory {
             *all = all.iter().filter_map(|interval| interval.within(0, end_us)).collect();
         }
         self.entries.retain(|entry| entry.time_us <= end_us);
-        self.summaries.iter_mut().for_each(|summary| (summary.time_us, summary.written_us) = (end_us, None));
+        for summary in &mut self.summaries {
+            summary.time_us = end_us;
+            summary.written_us = None;
+        }
         self
     }
 
@@ -147,10 +150,13 @@ impl ObjectiveHistory {
 
     /// Returns the parts of a period about which it says nothing for an objective that is set.
     #[must_use]
-    pub fn gaps(&self, from_us: u64, to_us: u64) -> [Vec<(u64, u64)>; 2] {
+    pub fn gaps(&self, from_us: u64, to_us: u64) -> [Vec<TimeSpan>; 2] {
         let [rpo, rto] = self.proved();
         let is_predicted = self.summaries.iter().any(|summary| summary.rto_ms.is_some());
-        [gaps(&rpo, from_us, to_us), if is_predicted { gaps(&rto, from_us, to_us) } else { Vec::new() }]
+        let gaps_in = |proved| {
+            gaps(proved, from_us, to_us).into_iter().map(|(from_us, to_us)| TimeSpan { from_us, to_us }).collect()
+        };
+        [gaps_in(&rpo), if is_predicted { gaps_in(&rto) } else { Vec::new() }]
     }
 
     /// Returns the first `value` in the summaries up to a time, from the newest one, or else in the later ones.
@@ -187,7 +193,7 @@ pub(crate) async fn list_history(access: &Access, since_us: u64, earlier: usize)
     let recent =
         access.list_after(ListingScope::Objectives, ObjectName::Objectives(since_us.saturating_sub(DAY_US))).await?;
     let has_earlier = recent.partition_point(|listed| listed.name < ObjectName::Objectives(since_us)) >= earlier;
-    if has_earlier { Ok(recent) } else { Ok(access.list(ListingScope::Objectives).await?.0) }
+    if has_earlier { Ok(recent) } else { Ok(access.list_objects(ListingScope::Objectives).await?) }
 }
 
 impl Repository {

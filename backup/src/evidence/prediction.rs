@@ -98,6 +98,7 @@ impl ClusterLayout {
         // With the restored node, these are a majority of the voters with data.
         let needed = self.empty_nodes.div_ceil(2);
         let has_enough_readers = self.empty_nodes.saturating_sub(self.without_repository) >= needed;
+        // The first commit needs only a majority. So it waits for no full transfer if enough nodes can read the repository.
         let full_transfers = if has_enough_readers { 0 } else { self.without_repository };
         let (start, round_trips) =
             if self.nodes > 1 { (START_TOGETHER, START_ROUND_TRIPS * 2) } else { (START_ALONE, START_ROUND_TRIPS) };

@@ -71,9 +71,58 @@ pub struct Observation {
 #[derive(Clone, Copy, Debug)]
 struct ExposureProof {
     until_us: u64,
-    /// The time of the last record before this node's first upload, and when that upload was confirmed. Until then,
-    /// earlier uploads may have been in flight.
-    doubt: Option<(u64, u64)>,
+    doubt: Option<EarlierUploads>,
+}
+
+/// What a new archiver does not know: how late the uploads before its own were.
+#[derive(Clone, Copy, Debug, Default)]
+struct EarlierUploads {
+    /// The time of the last record before this node's first upload.
+    after_us: u64,
+    /// When this node's first upload was confirmed. Until then, earlier uploads may have been in flight.
+    certain_us: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Objective {
+    Rpo,
+    Rto,
+}
+
+/// Which time can count as good. Nothing can be restored before the first base backup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum GoodTime {
+    /// This process has not seen the repository without a base backup.
+    #[default]
+    Any,
+    /// The first base backup is awaited.
+    NotYet,
+    Since(u64),
+}
+
+impl GoodTime {
+    const fn start_us(self) -> Option<u64> {
+        match self {
+            Self::Any => Some(0),
+            Self::NotYet => None,
+            Self::Since(us) => Some(us),
+        }
+    }
+}
+
+/// The uploads of records in the current `PERIOD`.
+#[derive(Clone, Copy, Debug, Default)]
+struct UploadPeriod {
+    began_us: u64,
+    count: u32,
+    /// The time of the last upload.
+    last_us: u64,
+}
+
+impl UploadPeriod {
+    fn is_over(self, now_us: u64) -> bool {
+        now_us.abs_diff(self.began_us) >= micros(PERIOD)
+    }
 }
 
 /// The records of one process about one repository.
@@ -92,19 +141,17 @@ pub struct Recorder {
     predicted_us: Option<u64>,
     /// A write counts as exposed only from this time on.
     exposed_from_us: u64,
-    /// No time before this one counts as good. `u64::MAX` until the first base backup.
-    good_from_us: u64,
+    good_time: GoodTime,
     /// The records are due as soon as they reach this time, from which the log can replace them.
     provable_from_us: Option<u64>,
     /// Since when a base backup has been awaited.
     awaited_us: Option<u64>,
     failing_us: Option<u64>,
     unrestorable_us: Option<u64>,
-    /// Whether the RPO and the RTO are being missed.
-    is_missed: [bool; 2],
+    is_rpo_missed: bool,
+    is_rto_missed: bool,
     has_news: bool,
-    /// The start of the current period, the number of uploads in it, and the time of the last one.
-    uploads: (u64, u32, u64),
+    uploads: UploadPeriod,
 }
 
 fn micros(time: Duration) -> u64 {
@@ -161,8 +208,10 @@ impl Recorder {
     /// `oldest_us` is the first of them.
     pub fn inherit(&mut self, archived_us: u64, oldest_us: Option<u64>, to_us: u64) {
         let proof = ExposureProof { until_us: archived_us.max(self.exposed_from_us), doubt: None };
-        self.good(proof, to_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
-        oldest_us.inspect(|us| _ = self.miss(*us, to_us));
+        self.push_good(proof, to_us, oldest_us);
+        if let Some(oldest_us) = oldest_us {
+            self.miss(oldest_us, to_us);
+        }
         self.proof = None;
         self.predicted_us = Some(proof.until_us);
         self.has_news = true;
@@ -177,11 +226,15 @@ impl Recorder {
     pub fn confirm(&mut self, upload: ConfirmedUpload, now_us: u64) {
         let ConfirmedUpload { prev, first, last, first_write } = upload;
         let mut proof = match (self.proof, prev) {
+            // The upload continues the last one of this node, so the proof has no hole.
             (Some(proof), Some(prev)) if self.summary.archived_us == Some(prev.0) => proof,
             (_, Some(prev)) if prev.0 < self.exposed_from_us => {
                 ExposureProof { until_us: self.exposed_from_us, doubt: None }
             }
-            (_, Some(prev)) => ExposureProof { until_us: prev.0, doubt: Some((prev.0, now_us)) },
+            // Another archiver has uploaded the record before, and only its own records can say when.
+            (_, Some(prev)) => {
+                ExposureProof { until_us: prev.0, doubt: Some(EarlierUploads { after_us: prev.0, certain_us: now_us }) }
+            }
             // A cluster may be older than its repository. No objective applied to that time.
             (_, None) => {
                 self.set_used_since(self.began_us);
@@ -194,19 +247,25 @@ impl Recorder {
         }
         // Without a write, the oldest exposed one is in a later object, which was written after this one.
         let to_us = first_write.map_or(last.0, |_| now_us).max(proof.until_us);
-        self.good(proof, to_us, first_write.map(|ts| ts.0)).into_iter().for_each(|good| self.push(0, good));
+        self.push_good(proof, to_us, first_write.map(|ts| ts.0));
         let is_missed = first_write.is_some_and(|ts| self.miss(ts.0, to_us));
-        self.set_missed(0, is_missed);
+        self.set_missed(Objective::Rpo, is_missed);
         self.has_news |= self.provable_from_us.take_if(|us| *us <= to_us).is_some();
         proof.until_us = to_us;
         self.proof = Some(proof);
         self.summary.archived_us = Some(last.0);
     }
 
+    fn push_good(&mut self, proof: ExposureProof, to_us: u64, oldest_us: Option<u64>) {
+        for good in self.good(proof, to_us, oldest_us) {
+            self.push(Objective::Rpo, good);
+        }
+    }
+
     /// Returns the good time from the end of what is proved until `to_us`, if no older write than `oldest_us` was unarchived.
     fn good(&self, proof: ExposureProof, to_us: u64, oldest_us: Option<u64>) -> Vec<Interval> {
         let good = self.exposure(Interval::new(proof.until_us, to_us, State::Measured, self.summary.rpo_ms), oldest_us);
-        let (after_us, certain_us) = proof.doubt.unwrap_or_default();
+        let EarlierUploads { after_us, certain_us } = proof.doubt.unwrap_or_default();
         let parts = |good: Interval| {
             [Interval { after_us: Some(after_us), ..good }.within(0, certain_us), good.within(certain_us, to_us)]
         };
@@ -217,7 +276,7 @@ impl Recorder {
     fn miss(&mut self, written_us: u64, to_us: u64) -> bool {
         let waited = Interval::new(written_us, to_us, State::Missed, self.summary.rpo_ms);
         let Some(missed) = self.exposure(waited, Some(written_us)) else { return false };
-        self.push(0, missed);
+        self.push(Objective::Rpo, missed);
         missed.judged(self.summary.rpo_ms).is_some()
     }
 
@@ -231,44 +290,49 @@ impl Recorder {
     /// Records the time since the last upload, because the primary stops. `oldest_us` is as in [`Recorder::unsent`].
     pub fn close(&mut self, oldest_us: Option<u64>, now_us: u64) {
         let Some(proof) = self.proof.filter(|_| self.predicted_us.is_some()) else { return };
-        self.good(proof, now_us, oldest_us).into_iter().for_each(|good| self.push(0, good));
+        self.push_good(proof, now_us, oldest_us);
     }
 
     /// Records what a primary sees. Call it regularly.
     pub fn observe(&mut self, seen: Observation, now_us: u64) {
         let led_us = seen.led_us.min(now_us);
         if seen.exposed_us.is_some_and(|us| self.miss(us, led_us)) {
-            self.set_missed(0, true);
+            self.set_missed(Objective::Rpo, true);
         }
         // Others may still reach the repository, so this is no miss.
         self.failing_us = seen.is_failing.then(|| self.failing_us.unwrap_or(now_us));
         if let Some((from_us, rto_ms)) = self.failing_us.zip(self.summary.rto_ms)
             && now_us.saturating_sub(from_us) / 1000 > rto_ms
         {
-            self.push(1, Interval::new(from_us, now_us, State::Unknown, Some(rto_ms)));
+            self.push(Objective::Rto, Interval::new(from_us, now_us, State::Unknown, Some(rto_ms)));
         }
         let is_awaited = matches!(seen.restorability, Restorability::AwaitsFirst | Restorability::AwaitsOwn);
         self.awaited_us = is_awaited.then(|| self.awaited_us.unwrap_or(now_us));
         match seen.restorability {
-            Restorability::AwaitsFirst => self.good_from_us = u64::MAX,
-            Restorability::Since(us) if self.good_from_us == u64::MAX => self.good_from_us = us.min(now_us),
+            Restorability::AwaitsFirst => self.good_time = GoodTime::NotYet,
+            Restorability::Since(us) if self.good_time == GoodTime::NotYet => {
+                self.good_time = GoodTime::Since(us.min(now_us))
+            }
             _ => {}
         }
         let overdue_us = self.awaited_us.filter(|us| led_us > us + FIRST_BASE_US);
         let bad_from_us = overdue_us.or((seen.restorability == Restorability::Unrestorable).then_some(now_us));
-        if let Some(from_us) = std::mem::replace(&mut self.unrestorable_us, bad_from_us.map(|_| now_us)).or(bad_from_us)
-        {
+        let is_unrestorable = bad_from_us.is_some();
+        // A bad time that has ended since the last observation counts until now, because its exact end is not known.
+        if let Some(from_us) = self.unrestorable_us.or(bad_from_us) {
             self.push_both(from_us, now_us.max(from_us + 1), State::Unrestorable);
         }
-        self.has_news |=
-            std::mem::replace(&mut self.summary.is_unrestorable, bad_from_us.is_some()) != bad_from_us.is_some();
+        self.unrestorable_us = is_unrestorable.then_some(now_us);
+        self.has_news |= self.summary.is_unrestorable != is_unrestorable;
+        self.summary.is_unrestorable = is_unrestorable;
         if let Some((ms, from_us)) = seen.predicted_ms.zip(self.predicted_us).filter(|(_, us)| *us < now_us) {
             let is_missed = self.summary.rto_ms.is_some_and(|objective| ms > objective);
             let state = if is_missed { State::Missed } else { State::Measured };
-            self.set_missed(1, is_missed);
+            self.set_missed(Objective::Rto, is_missed);
             // The first prediction reaches back, but not to the time before the first base backup.
-            let from_us = from_us.max(self.good_from_us).min(now_us);
-            self.push(1, Interval { worst_ms: Some(ms), ..Interval::new(from_us, now_us, state, self.summary.rto_ms) });
+            let from_us = self.good_time.start_us().map_or(now_us, |good_us| from_us.max(good_us).min(now_us));
+            let predicted = Interval::new(from_us, now_us, state, self.summary.rto_ms);
+            self.push(Objective::Rto, Interval { worst_ms: Some(ms), ..predicted });
             self.predicted_us = Some(now_us);
         }
     }
@@ -294,19 +358,26 @@ impl Recorder {
         self.unrestorable_us = None;
     }
 
-    fn set_missed(&mut self, objective: usize, is_missed: bool) {
-        self.has_news |=
-            self.is_missed.get_mut(objective).is_some_and(|was| std::mem::replace(was, is_missed) != is_missed);
+    /// Notes whether an objective is being missed. The start and the end of a miss are worth an upload.
+    fn set_missed(&mut self, objective: Objective, is_missed: bool) {
+        let was_missed = match objective {
+            Objective::Rpo => &mut self.is_rpo_missed,
+            Objective::Rto => &mut self.is_rto_missed,
+        };
+        self.has_news |= std::mem::replace(was_missed, is_missed) != is_missed;
     }
 
     fn push_both(&mut self, from_us: u64, to_us: u64, state: State) {
-        self.push(0, Interval::new(from_us, to_us, state, self.summary.rpo_ms));
-        self.push(1, Interval::new(from_us, to_us, state, self.summary.rto_ms));
+        self.push(Objective::Rpo, Interval::new(from_us, to_us, state, self.summary.rpo_ms));
+        self.push(Objective::Rto, Interval::new(from_us, to_us, state, self.summary.rto_ms));
     }
 
-    /// Adds an interval for the RPO (0) or the RTO (1), or extends the last one that says the same.
-    fn push(&mut self, objective: usize, new: Interval) {
-        let all = if objective == 0 { &mut self.waiting.exposure } else { &mut self.waiting.restore };
+    /// Adds an interval, or extends the last one that says the same.
+    fn push(&mut self, objective: Objective, new: Interval) {
+        let all = match objective {
+            Objective::Rpo => &mut self.waiting.exposure,
+            Objective::Rto => &mut self.waiting.restore,
+        };
         let longest_us = (new.to_us.saturating_sub(self.began_us) / JOINED_PART).min(JOINED_US_MAX);
         let continues = |last: &&mut Interval| {
             (last.objective_ms, last.after_us, last.is_upper_bound) == (new.objective_ms, new.after_us, false)
@@ -316,7 +387,10 @@ impl Recorder {
         };
         match all.iter_mut().rfind(|last| last.state == new.state).filter(continues) {
             _ if new.from_us >= new.to_us => {}
-            Some(last) => (last.to_us, last.worst_ms) = (last.to_us.max(new.to_us), last.worst_ms.max(new.worst_ms)),
+            Some(last) => {
+                last.to_us = last.to_us.max(new.to_us);
+                last.worst_ms = last.worst_ms.max(new.worst_ms);
+            }
             None => all.push(new),
         }
         bound(&mut self.waiting);
@@ -325,7 +399,8 @@ impl Recorder {
     /// Whether this node has archived, and has something to upload.
     #[must_use]
     pub fn has_records(&self) -> bool {
-        let is_begun = self.good_from_us < u64::MAX || self.is_missed.contains(&true) || self.summary.is_unrestorable;
+        let is_missed = self.is_rpo_missed || self.is_rto_missed;
+        let is_begun = self.good_time != GoodTime::NotYet || is_missed || self.summary.is_unrestorable;
         self.proof.is_some()
             && is_begun
             && [&self.waiting, &self.sending].iter().any(|part| **part != ObjectiveHistory::default())
@@ -334,11 +409,9 @@ impl Recorder {
     /// Whether it is time for an upload.
     #[must_use]
     pub fn is_due(&self, now_us: u64) -> bool {
-        let (period_us, uploads, last_us) = self.uploads;
-        let pause_us = uploads.checked_sub(PROMPT_UPLOADS).map_or(0, |more| 1_000_000u64 << more.min(20));
+        let pause_us = self.uploads.count.checked_sub(PROMPT_UPLOADS).map_or(0, |more| 1_000_000u64 << more.min(20));
         let is_prompt = self.has_news || self.sending != ObjectiveHistory::default();
-        self.has_records()
-            && (now_us.abs_diff(period_us) >= micros(PERIOD) || is_prompt && now_us >= last_us + pause_us)
+        self.has_records() && (self.uploads.is_over(now_us) || is_prompt && now_us >= self.uploads.last_us + pause_us)
     }
 
     /// Returns the records for an upload. They are part of the next one, too, unless [`Recorder::uploaded`] is called.
@@ -351,9 +424,11 @@ impl Recorder {
 
     /// Notes that the repository has the records from [`Recorder::take`].
     pub fn uploaded(&mut self, now_us: u64) {
-        let (period_us, uploads, _) = self.uploads;
-        let is_new_period = now_us.abs_diff(period_us) >= micros(PERIOD);
-        self.uploads = if is_new_period { (now_us, 1, now_us) } else { (period_us, uploads + 1, now_us) };
+        if self.uploads.is_over(now_us) {
+            self.uploads = UploadPeriod { began_us: now_us, ..UploadPeriod::default() };
+        }
+        self.uploads.count += 1;
+        self.uploads.last_us = now_us;
         self.sending = ObjectiveHistory::default();
     }
 
@@ -371,7 +446,7 @@ impl Recorder {
 
     fn finish(&self, mut history: ObjectiveHistory, now_us: u64) -> ObjectiveHistory {
         let counted = |interval: &Interval| match interval.state {
-            State::Measured if !interval.is_upper_bound => interval.within(self.good_from_us, u64::MAX),
+            State::Measured if !interval.is_upper_bound => interval.within(self.good_time.start_us()?, u64::MAX),
             _ => Some(*interval),
         };
         for all in [&mut history.exposure, &mut history.restore] {

@@ -17,6 +17,7 @@ use ulid::Ulid;
 
 use crate::catalog::{PARALLEL_READS, split_object_error};
 use crate::error::{Error, Result};
+use crate::evidence::objectives::intervals::TimeSpan;
 use crate::names::{ContentHash, ListingScope, ObjectName};
 use crate::owner::ExpectedWrites;
 use crate::owner::succession::OperatorDecision;
@@ -255,8 +256,8 @@ impl Recovery {
     }
 
     /// The earliest and the latest moment that the operator can have meant. The failure came before its recovery.
-    fn failed_between(&self) -> Option<(u64, u64)> {
-        self.failure().map(|time| (time.us, time.latest_us(self.began_us)))
+    fn failed_between(&self) -> Option<TimeSpan> {
+        self.failure().map(|time| TimeSpan { from_us: time.us, to_us: time.latest_us(self.began_us) })
     }
 
     /// Returns the record without what only nodes know.
@@ -355,22 +356,24 @@ impl Recovery {
     pub fn rpo(&self) -> AchievedObjective {
         let active = self.corrected(self.last_active_us());
         // After an accident, the old cluster goes on, and its later writes are lost, too.
-        let failed = self.failed_between().filter(|(_, to)| active.is_some_and(|at| at <= to.saturating_add(SLACK_US)));
+        let failed =
+            self.failed_between().filter(|failed| active.is_some_and(|at| at <= failed.to_us.saturating_add(SLACK_US)));
         let end = active.and_then(|active| match failed {
-            Some((_, to)) if active <= to => Some(to),
+            Some(failed) if active <= failed.to_us => Some(failed.to_us),
             // The time is a little too early, so later writes may be lost, too.
-            Some((_, to)) => Some(to.saturating_add(SLACK_US).min(self.began_us).max(active)),
+            Some(failed) => Some(failed.to_us.saturating_add(SLACK_US).min(self.began_us).max(active)),
             None if active <= self.began_us => Some(self.began_us),
             None => self.successor_us.map(|decided| decided.max(active)),
         });
         // After a choice between two clusters, the other one can have writes from before the last one that was kept.
-        let kept_us = self.kept_until_us.min(self.lost.map_or(u64::MAX, |lost| lost.first_us));
+        let kept_us = self.lost.map_or(self.kept_until_us, |lost| lost.first_us.min(self.kept_until_us));
         let us = end.zip(self.corrected(kept_us)).map(|(end, kept)| end.saturating_sub(kept));
         // Until a lost write is found, the clients may have been idle.
         let earliest_end_us =
-            failed.map_or(0, |(from, _)| from.saturating_add(self.ahead_us)).max(self.last_active_us());
+            failed.map_or(0, |failed| failed.from_us.saturating_add(self.ahead_us)).max(self.last_active_us());
         let proved_us = self.lost.map_or(0, |lost| earliest_end_us.saturating_sub(lost.first_us));
-        AchievedObjective::new(proved_us, us, failed.is_none_or(|(from, _)| end != Some(from)), self.rpo_objective_ms)
+        let is_upper_bound = failed.is_none_or(|failed| end != Some(failed.from_us));
+        AchievedObjective::new(proved_us, us, is_upper_bound, self.rpo_objective_ms)
     }
 
     /// When the outage began, or the earliest time at which it can have begun.
@@ -392,11 +395,13 @@ impl Recovery {
         let us = self.outage_to_us().zip(self.outage_from_us()).map(|(end, start)| end.saturating_sub(start));
         let stopped = self.corrected(self.last_sign_us).filter(|sign| *sign <= self.began_us && self.is_archive_read);
         let failed = self.failed_between();
-        let latest_start =
-            failed.map(|(_, to)| to).or(stopped.map(|sign| self.began_us.max(sign.saturating_add(IDLE_US_MAX))));
+        let latest_start = failed
+            .map(|failed| failed.to_us)
+            .or(stopped.map(|sign| self.began_us.max(sign.saturating_add(IDLE_US_MAX))));
         let earliest_end = self.ready_us.or(self.overdue_us).max(self.successor_us).unwrap_or(0).max(self.serving_us);
         let at_least_us = latest_start.map_or(0, |start| earliest_end.saturating_sub(start));
-        AchievedObjective::new(at_least_us, us, failed.is_none_or(|(from, to)| from < to), self.rto_objective_ms)
+        let is_upper_bound = failed.is_none_or(|failed| failed.from_us < failed.to_us);
+        AchievedObjective::new(at_least_us, us, is_upper_bound, self.rto_objective_ms)
     }
 
     /// Whether a record that another node has kept aside belongs to what this recovery has lost.
@@ -484,7 +489,8 @@ impl Repository {
         let access = &self.access().await?;
         let read =
             |name: ObjectName| async move { split_object_error(read_document::<RecoveryDoc>(access, &name).await) };
-        let names: Vec<_> = access.list(ListingScope::Recoveries).await?.0.iter().map(|listed| listed.name).collect();
+        let names: Vec<_> =
+            access.list_objects(ListingScope::Recoveries).await?.iter().map(|listed| listed.name).collect();
         let mut all = Vec::new();
         let mut unusable = Vec::new();
         for doc in stream::iter(names).map(read).buffered(PARALLEL_READS).try_collect::<Vec<_>>().await? {

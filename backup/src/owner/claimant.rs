@@ -13,9 +13,11 @@ use ulid::Ulid;
 
 use super::compare::{ArchivedExtent, compare};
 use super::fence::{Fence, is_newest};
-use super::log_source::{RecordSource, position_at};
-use super::machine::{Action, Event, OwnershipFacts, OwnershipMachine, PendingFence, TimelineOrder, Verdict};
-use super::silence::{SilenceTimer, last_sign};
+use super::log_source::{EpochBeginning, RecordSource, position_at};
+use super::machine::{
+    Action, Event, LackedRecord, OwnershipFacts, OwnershipMachine, PendingFence, TimelineOrder, Verdict,
+};
+use super::silence::{SilenceTimer, TimelineSign, WriterSign, last_sign};
 use super::succession::{self, LastWrite, OperatorDecision, RepositoryState};
 use super::takeover::{ExpectedWrites, ForkPoint, TakeoverCheck};
 use crate::catalog::end::EpochTailReader;
@@ -112,6 +114,14 @@ struct RepositoryObservation {
     archived: ArchivedExtent,
     /// Whether damage kept the log from being compared with the archive.
     is_damaged: bool,
+}
+
+/// A fence of another process that has no record.
+#[derive(Clone, Copy, Debug)]
+struct UnrecordedFence {
+    fence: FenceDoc,
+    /// When the store received the fence, in microseconds since the Unix epoch.
+    written_us: u64,
 }
 
 /// A comparison that has found all of the archive in the log.
@@ -302,7 +312,7 @@ impl Claimant {
         let unrecorded = self.unrecorded(&access, observed).await?;
         let is_own = observed.owners.owner.as_ref().is_some_and(|owner| owner.fence == self.created);
         let mut facts = OwnershipFacts { newest: observed.owners.newest, is_own, ..OwnershipFacts::default() };
-        if let Some((fence, written_us)) =
+        if let Some(UnrecordedFence { fence, written_us }) =
             unrecorded.filter(|_| writer.role == WriterRole::Primary && !observed.owners.is_withdrawn)
         {
             let age = self.silence.age(&self.repository, written_us, observed.began).await?;
@@ -316,11 +326,15 @@ impl Claimant {
                 .map_or(TimelineOrder::Latest, |last| TimelineOrder::Before(*last));
             facts.dispute = self.dispute(&access, timeline, observed).await?;
             let is_owner = is_own && self.machine.owned() == Some(facts.newest);
+            // A replica may lag behind the archive without any fault. The owner has compared its log after its fence, and has
+            // written the archive since.
             if writer.role != WriterRole::Replica && !is_owner {
                 facts.lacks = self.compare(&access, writer, observed).await?;
             }
         } else {
-            let fenced = unrecorded.map(|(fence, us)| (us, fence.timeline)).filter(|(_, other)| *other != timeline);
+            let of_other = unrecorded.filter(|unrecorded| unrecorded.fence.timeline != timeline);
+            let fenced =
+                of_other.map(|other| TimelineSign { written_us: other.written_us, timeline: other.fence.timeline });
             facts.order = order_of_new(writer, observed, self.last_write(&access, writer, observed, fenced).await?);
         }
         self.is_latest =
@@ -336,7 +350,7 @@ impl Claimant {
     ) -> Result<()> {
         // In this order, each timeline of an owner comes with its record.
         observed.timelines =
-            timeline_ids(access.list(ListingScope::Timelines).await?.0.iter().map(|listed| listed.name));
+            timeline_ids(access.list_objects(ListingScope::Timelines).await?.iter().map(|listed| listed.name));
         observed.owners = OwnershipState::read(access, cluster, &self.documents).await?;
         observed.order = match &observed.owners.owner {
             Some(owner) if owner.covers(&observed.timelines) => owner.order().collect(),
@@ -346,13 +360,13 @@ impl Claimant {
         Ok(())
     }
 
-    /// Returns the newest fence and its time, if another process has created it and has not recorded it.
-    async fn unrecorded(&self, access: &Access, observed: &RepositoryObservation) -> Result<Option<(FenceDoc, u64)>> {
+    /// Returns the newest fence, if another process has created it and has not recorded it.
+    async fn unrecorded(&self, access: &Access, observed: &RepositoryObservation) -> Result<Option<UnrecordedFence>> {
         let Some(listed) = observed.owners.unrecorded.filter(|_| observed.owners.newest != self.created.number) else {
             return Ok(None);
         };
         let fence: FenceDoc = split_object_error(self.documents.read(access, listed).await)?.unwrap_or_default();
-        Ok((fence.process != self.process).then_some((fence, listed.written_us)))
+        Ok((fence.process != self.process).then_some(UnrecordedFence { fence, written_us: listed.written_us }))
     }
 
     /// Says why a restore has to ask for the timeline, if that concerns the timeline `own`.
@@ -389,7 +403,7 @@ impl Claimant {
         access: &Access,
         writer: &WriterInfo,
         observed: &mut RepositoryObservation,
-    ) -> Result<Option<(Epoch, Lsn)>> {
+    ) -> Result<Option<LackedRecord>> {
         let WriterId { cluster, timeline, epoch, .. } = writer.id;
         let owner = observed.owners.on(timeline);
         // Two copies of a directory can begin an epoch with the very same record.
@@ -397,7 +411,7 @@ impl Claimant {
             writer.role == WriterRole::Primary && fence.epoch >= epoch && fence.process != self.process
         };
         if let Some(twin) = owner.map(|owner| owner.fence).filter(is_twin) {
-            return Ok(Some((twin.epoch, twin.start_lsn)));
+            return Ok(Some(LackedRecord { epoch: twin.epoch, lsn: twin.start_lsn }));
         }
         // Listing the log is the slow part of a start. The read before the fence only spares a healthy owner, so it
         // need not repeat that. The read after the fence always lists, from where the last one has ended [I17].
@@ -425,7 +439,7 @@ impl Claimant {
                     Some(Comparison { timeline, fence: observed.owners.newest, end, at: clock.monotonic() });
                 observed.archived = archived;
             }
-            Err(Error::LogBehind { epoch, archived, .. }) => return Ok(Some((epoch, archived))),
+            Err(Error::LogBehind { epoch, archived, .. }) => return Ok(Some(LackedRecord { epoch, lsn: archived })),
             Err(e @ Error::Store { .. }) => return Err(e),
             // The archiver compares again, and reports what is damaged.
             Err(_) => observed.is_damaged = true,
@@ -440,7 +454,7 @@ impl Claimant {
         access: &Access,
         writer: &WriterInfo,
         observed: &RepositoryObservation,
-        fenced: Option<(u64, TimelineId)>,
+        fenced: Option<TimelineSign>,
     ) -> Result<Option<LastWrite>> {
         let Some(lineage) = writer.lineage.as_ref().filter(|_| self.machine.heeds_silence()) else { return Ok(None) };
         let parent = Some(&lineage.parent)
@@ -450,14 +464,14 @@ impl Claimant {
         let mut has_closed_since = false;
         for &timeline in [observed.order.last(), parent].iter().flatten().copied() {
             let sign = last_sign(access, writer.id.cluster, timeline, &observed.owners, &self.documents).await?;
-            let Some((written_us, epoch)) = sign else { continue };
+            let Some(WriterSign { written_us, epoch }) = sign else { continue };
             let closed = observed.owners.on(timeline).filter(|owner| owner.is_closed && epoch <= owner.fence.epoch);
             is_closed |= closed.is_some();
             if closed.is_some_and(|owner| lineage.closed_fence == Some(owner.fence.number)) {
                 break;
             }
             has_closed_since |= closed.is_some();
-            last = last.max(Some((written_us, timeline)));
+            last = last.max(Some(TimelineSign { written_us, timeline }));
         }
         let may_return = writer.decision == OperatorDecision::None && !is_closed;
         let write = self.silence.last_write(&self.repository, last, lineage, may_return, observed.began).await?;
@@ -470,7 +484,7 @@ impl Claimant {
         let WriterId { cluster, timeline, epoch, node, .. } = writer.id;
         let log = Arc::clone(&writer.log);
         let (start_lsn, start_ts, start_chain) = blocking(move || {
-            let (_, lsn, ts) =
+            let EpochBeginning { lsn, ts, .. } =
                 log.epoch_start(epoch).ok_or_else(|| Error::Task(format!("epoch {epoch} has not begun")))?;
             Ok::<_, Error>((lsn, ts, position_at(&*log, lsn).ok().flatten().map(|at| at.chain)))
         })
@@ -619,6 +633,6 @@ fn order_of_new(writer: &WriterInfo, observed: &RepositoryObservation, write: Op
 /// Whether a run of this database has written the document of an epoch, for a release without fences. A later run documents the
 /// epochs that were not archived before.
 fn has_written(log: &dyn RecordSource, doc: &EpochDoc) -> bool {
-    let mut runs = std::iter::successors(log.epoch_start(doc.epoch), |(epoch, ..)| log.epoch_start(epoch.next()));
-    runs.any(|(_, _, began)| began.0 == doc.incarnation)
+    let mut runs = std::iter::successors(log.epoch_start(doc.epoch), |run| log.epoch_start(run.epoch.next()));
+    runs.any(|run| run.ts.0 == doc.incarnation)
 }

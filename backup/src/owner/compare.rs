@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use mainstay_tasks::blocking;
 
-use super::log_source::RecordSource;
+use super::log_source::{EpochBeginning, RecordSource};
 use crate::catalog::base::BaseInfo;
 use crate::catalog::end::EpochTailReader;
 use crate::catalog::owners::OwnershipState;
@@ -89,7 +89,9 @@ pub(crate) async fn compare(
         let mut archived = ArchivedExtent { end, base: None };
         let mut lacking = Vec::new();
         for &start in &starts {
-            lacking.extend((!has(&*source, start)?).then_some(start));
+            if !has(&*source, start)? {
+                lacking.push(start);
+            }
         }
         for end in ends {
             match has(&*source, end)? {
@@ -126,9 +128,10 @@ pub(super) fn has(source: &dyn RecordSource, known: KnownRecord) -> Result<bool>
         Ok(None) => Ok(false),
         Err(mainstay_engine::Error::LogGone { .. }) => {
             let start = source.start()?;
-            let began_there =
-                known.start_ts.is_none_or(|ts| source.epoch_start(known.epoch) == Some((known.epoch, known.lsn, ts)));
-            let lasted = source.epoch_start(known.epoch.next()).is_none_or(|(_, next, _)| known.lsn < next);
+            // The hash of the record is gone, too. The store still knows where its epochs began, and those must fit the record.
+            let beginning = known.start_ts.map(|ts| EpochBeginning { epoch: known.epoch, lsn: known.lsn, ts });
+            let began_there = beginning.is_none() || source.epoch_start(known.epoch) == beginning;
+            let lasted = source.epoch_start(known.epoch.next()).is_none_or(|next| known.lsn < next.lsn);
             Ok(if start.lsn == known.lsn {
                 is_same(start)
             } else {

@@ -2,10 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mainstay_engine::{CommitTs, Position, TimelineId};
+use mainstay_engine::{CommitTs, Position};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::catalog::base::BaseInfo;
+use crate::catalog::end::TimelineEnd;
 use crate::catalog::owners::{AbandonedWrites, OwnerDoc};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
@@ -21,10 +22,18 @@ pub struct Fence {
     /// The newest base backup when the ownership began.
     base: Option<BaseInfo>,
     record: Mutex<OwnerDoc>,
-    /// The highest version that may exist, and the last content that is known to.
-    saved: tokio::sync::Mutex<(u64, OwnerDoc)>,
+    saved: tokio::sync::Mutex<SavedRecord>,
     is_end_taken: AtomicBool,
     is_lost: AtomicBool,
+}
+
+/// What the repository has of the owner's record.
+#[derive(Debug)]
+struct SavedRecord {
+    /// The highest version that may exist. An upload that has failed may still have arrived.
+    version: u64,
+    /// The last content that is known to exist.
+    content: OwnerDoc,
 }
 
 impl PartialEq for Fence {
@@ -36,7 +45,7 @@ impl PartialEq for Fence {
 impl Fence {
     pub(super) fn new(access: Access, first: OwnerDoc, base: Option<BaseInfo>) -> Self {
         let record = first.clone().into();
-        let saved = (1, first.clone()).into();
+        let saved = SavedRecord { version: 1, content: first.clone() }.into();
         Self { access, first, base, record, saved, is_end_taken: false.into(), is_lost: false.into() }
     }
 
@@ -81,9 +90,9 @@ impl Fence {
 
     /// Returns the timeline of the owner before, and where its archive ended, if this one has archived nothing before its fence.
     #[must_use]
-    pub fn taken_over_at(&self) -> Option<(TimelineId, Position)> {
+    pub fn taken_over_at(&self) -> Option<TimelineEnd> {
         let previous = self.first.earlier.last().filter(|_| self.first.end.is_none())?;
-        Some((previous.timeline, previous.end?.into()))
+        Some(TimelineEnd { timeline: previous.timeline, end: previous.end?.into() })
     }
 
     /// Whether another timeline has had the owner before.
@@ -98,7 +107,7 @@ impl Fence {
 
     /// Adds a version of the record, if it has news for the next owner.
     pub(crate) async fn save(&self, repository: &Repository) -> Result<()> {
-        let (version, saved) = &mut *self.saved.lock().await;
+        let SavedRecord { version, content: saved } = &mut *self.saved.lock().await;
         let record = self.record().clone();
         debug_assert_eq!(record.fence, self.first.fence, "all versions of a record belong to one fence");
         // Versions are never deleted, so an audit or a prune is worth one only if it is the first of a run or of a base backup.

@@ -13,6 +13,17 @@ use parking_lot::Mutex;
 /// Bytes of the log to search at once.
 const SEARCH_BYTES: usize = 1 << 20;
 
+/// The first record of an epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EpochBeginning {
+    /// The epoch that the record begins.
+    pub epoch: Epoch,
+    /// The LSN of the record.
+    pub lsn: Lsn,
+    /// The commit timestamp of the record.
+    pub ts: CommitTs,
+}
+
 /// The log that an archiver reads. Calls may block, so the archiver makes them outside of the async threads.
 pub trait RecordSource: Send + Sync + 'static {
     /// Returns the position before the oldest record in the log.
@@ -28,9 +39,8 @@ pub trait RecordSource: Send + Sync + 'static {
     /// `LogGone` if the log no longer contains `from`, and those of the log.
     fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Result<Option<Chunk>>;
 
-    /// Returns the epoch, the LSN and the timestamp of the record that began `epoch`, or else the next epoch. A store knows them
-    /// even after its log has released that record.
-    fn epoch_start(&self, _epoch: Epoch) -> Option<(Epoch, Lsn, CommitTs)> {
+    /// Returns the record that began `epoch`, or else the next epoch. A store knows that even after its log has released that record.
+    fn epoch_start(&self, _epoch: Epoch) -> Option<EpochBeginning> {
         None
     }
 
@@ -148,7 +158,7 @@ mod tests {
         committed.raise(Lsn(200));
         while let StepResult::Archived(_) = archiver.step().await.unwrap() {}
         let catalog = whole_catalog(&store).await;
-        assert_eq!(catalog.archive(T1).cover(T1, Lsn(1), Lsn(200)).1, []);
+        assert_eq!(catalog.archive(T1).cover(T1, Lsn(1), Lsn(200)).missing, []);
         assert_eq!(catalog.timelines[&T1].cause, TimelineCause::Created);
     }
 }

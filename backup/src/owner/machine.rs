@@ -60,6 +60,13 @@ pub(super) struct PendingFence {
     pub(super) age: Duration,
 }
 
+/// A record that the repository has, and the writer's log does not.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LackedRecord {
+    pub(super) epoch: Epoch,
+    pub(super) lsn: Lsn,
+}
+
 /// What one observation of the repository has found.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OwnershipFacts {
@@ -70,7 +77,7 @@ pub(super) struct OwnershipFacts {
     pub(super) pending: Option<PendingFence>,
     pub(super) order: TimelineOrder,
     /// The last record of the writer's timeline that the repository has and the log lacks.
-    pub(super) lacks: Option<(Epoch, Lsn)>,
+    pub(super) lacks: Option<LackedRecord>,
     /// Why a restore has to ask which timeline to use.
     pub(super) dispute: Option<String>,
 }
@@ -266,7 +273,7 @@ impl OwnershipMachine {
         }
         match (facts.order, facts.lacks) {
             (TimelineOrder::Before(newer), _) if !self.was_current() => Some(Verdict::Replaced(newer)),
-            (_, Some((epoch, lsn))) => Some(Verdict::Behind(epoch, lsn)),
+            (_, Some(LackedRecord { epoch, lsn })) => Some(Verdict::Behind(epoch, lsn)),
             (TimelineOrder::Before(newer), None) => Some(Verdict::Fenced(newer, facts.dispute.clone())),
             (TimelineOrder::New(_), None) if !self.heeds_silence() => {
                 (phase == Phase::Outside || self.early != Some(phase)).then_some(Verdict::Waiting(WaitReason::Answer))
@@ -357,7 +364,11 @@ mod tests {
         let mut machine = OwnershipMachine::default();
         assert_eq!(look(&mut machine, Some(2), OwnershipFacts::default()), Action::Fence(1));
         assert_eq!(machine.step(Event::Fenced { number: 1, is_own: true }), Action::Observe);
-        let behind = OwnershipFacts { newest: 1, lacks: Some((Epoch(1), Lsn(9))), ..OwnershipFacts::default() };
+        let behind = OwnershipFacts {
+            newest: 1,
+            lacks: Some(LackedRecord { epoch: Epoch(1), lsn: Lsn(9) }),
+            ..OwnershipFacts::default()
+        };
         assert_eq!(machine.step(Event::Observed(behind)), Action::Withdraw(1, Verdict::Behind(Epoch(1), Lsn(9))));
     }
 }

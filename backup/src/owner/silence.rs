@@ -13,7 +13,7 @@ use mainstay_engine::{ClusterId, Epoch, TimelineId};
 
 use super::WriterLineage;
 use super::succession::{IDLE_MAX, LastWrite, OperatorDecision, QUIET_TIME};
-use crate::catalog::end::EpochTailReader;
+use crate::catalog::end::{EpochTailReader, LastUpload};
 use crate::catalog::owners::OwnershipState;
 use crate::catalog::split_object_error;
 use crate::error::Result;
@@ -40,14 +40,39 @@ struct Reading {
     ahead_us: i64,
 }
 
+/// The last sign of life on a timeline. Later signs are greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct WriterSign {
+    /// When the store received the sign, by its clock, in microseconds since the Unix epoch.
+    pub(super) written_us: u64,
+    /// The epoch of the writer, or zero if that is not known.
+    pub(super) epoch: Epoch,
+}
+
+/// A sign of life, and the timeline that it comes from. Later signs are greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TimelineSign {
+    pub(super) written_us: u64,
+    pub(super) timeline: TimelineId,
+}
+
+/// A time that this process counts for one object.
+#[derive(Clone, Copy, Debug)]
+struct Stopwatch {
+    /// When the store received the object, by its clock.
+    written_us: u64,
+    /// When the count began, in monotonic time.
+    since: Duration,
+}
+
 /// Measures silence in one repository.
 #[derive(Debug, Default)]
 pub struct SilenceTimer {
     reading: Option<Reading>,
-    /// The store's times of the last few objects, each with the monotonic time at which it was first seen.
-    seen: VecDeque<(u64, Duration)>,
-    /// The time of an overdue owner's last write, and the monotonic time since which the store has worked.
-    works_since: Option<(u64, Duration)>,
+    /// For how long this process has known each of the last few objects.
+    seen: VecDeque<Stopwatch>,
+    /// For how long the store has worked while the owner's next write is overdue.
+    works_since: Option<Stopwatch>,
 }
 
 impl SilenceTimer {
@@ -71,7 +96,7 @@ impl SilenceTimer {
         let mut last = None;
         for timeline in timelines.into_iter().filter(|t| [newest, lineage.parent].contains(t)) {
             let sign = last_sign(&access, own.cluster, timeline, &OwnershipState::default(), &documents).await?;
-            last = last.max(sign.map(|(us, _)| (us, timeline)));
+            last = last.max(sign.map(|sign| TimelineSign { written_us: sign.written_us, timeline }));
         }
         self.last_write(copy, last, lineage, decision == OperatorDecision::None, observed_at).await
     }
@@ -81,12 +106,12 @@ impl SilenceTimer {
     pub(super) async fn last_write(
         &mut self,
         repository: &Repository,
-        sign: Option<(u64, TimelineId)>,
+        sign: Option<TimelineSign>,
         lineage: &WriterLineage,
         may_return: bool,
         observed_at: Duration,
     ) -> Result<Option<LastWrite>> {
-        let Some((written_us, timeline)) = sign else { return Ok(None) };
+        let Some(TimelineSign { written_us, timeline }) = sign else { return Ok(None) };
         let is_after_restore =
             written_us > lineage.began_us.saturating_add_signed(self.read(repository).await?.ahead_us);
         let mut quiet = self.age(repository, written_us, observed_at).await?;
@@ -104,13 +129,13 @@ impl SilenceTimer {
         observed_at: Duration,
     ) -> Result<Duration> {
         let age = self.age(repository, written_us, observed_at).await?;
-        self.works_since.take_if(|(sign_us, _)| *sign_us != written_us);
+        self.works_since.take_if(|working| working.written_us != written_us);
         if self.works_since.is_none() && age >= scaled(OVERDUE) {
             // A new reading of the clock shows that the store accepts writes.
             self.reading.take_if(|reading| reading.monotonic < observed_at);
-            self.works_since = Some((written_us, self.read(repository).await?.monotonic));
+            self.works_since = Some(Stopwatch { written_us, since: self.read(repository).await?.monotonic });
         }
-        let worked = self.works_since.map_or(Duration::ZERO, |(_, since)| observed_at.saturating_sub(since));
+        let worked = self.works_since.map_or(Duration::ZERO, |working| observed_at.saturating_sub(working.since));
         Ok(scaled(QUIET_TIME).saturating_sub(age).max(scaled(RETURN_TIME).saturating_sub(worked)))
     }
 
@@ -129,12 +154,12 @@ impl SilenceTimer {
         let Reading { store, monotonic, .. } = self.read(repository).await?;
         let age = (store + observed_at).saturating_sub(monotonic + Duration::from_micros(written_us));
         // An object from the future must not block a recovery until then.
-        let Some((_, since)) = self.seen.iter().find(|(us, _)| *us == written_us) else {
-            self.seen.push_front((written_us, repository.env().clock.monotonic()));
+        let Some(seen) = self.seen.iter().find(|seen| seen.written_us == written_us) else {
+            self.seen.push_front(Stopwatch { written_us, since: repository.env().clock.monotonic() });
             self.seen.truncate(4);
             return Ok(age);
         };
-        Ok(age.max(observed_at.saturating_sub(*since)))
+        Ok(age.max(observed_at.saturating_sub(seen.since)))
     }
 
     async fn read(&mut self, repository: &Repository) -> Result<Reading> {
@@ -161,14 +186,17 @@ pub(super) async fn last_sign(
     timeline: TimelineId,
     owners: &OwnershipState,
     documents: &DocumentCache,
-) -> Result<Option<(u64, Epoch)>> {
+) -> Result<Option<WriterSign>> {
     let owner = owners.on(timeline);
     let uploaded =
         async { EpochTailReader::open(access, cluster, timeline, owner, documents).await?.last_upload().await };
-    let uploaded = split_object_error(uploaded.await)?.ok().flatten().map(|(end, written_us)| (written_us, end.epoch));
-    if let Some(sign) = uploaded.max(owner.map(|owner| (owners.recorded_us, owner.fence.epoch))) {
+    let uploaded = split_object_error(uploaded.await)?.ok().flatten();
+    let uploaded = uploaded.map(|LastUpload { end, written_us }| WriterSign { written_us, epoch: end.epoch });
+    let recorded = owner.map(|owner| WriterSign { written_us: owners.recorded_us, epoch: owner.fence.epoch });
+    if let Some(sign) = uploaded.max(recorded) {
         return Ok(Some(sign));
     }
-    let (listed, _) = access.list(ListingScope::Timelines).await?;
-    Ok(listed.iter().find(|l| l.name == ObjectName::Timeline(timeline)).map(|l| (l.written_us, Epoch(0))))
+    let listed = access.list_objects(ListingScope::Timelines).await?;
+    let document = listed.iter().find(|l| l.name == ObjectName::Timeline(timeline));
+    Ok(document.map(|l| WriterSign { written_us: l.written_us, epoch: Epoch(0) }))
 }

@@ -106,6 +106,7 @@ pub enum WaitReason {
 pub fn judge(SuccessionFacts { repository, copy, decision }: SuccessionFacts) -> SuccessionVerdict {
     let first = match repository {
         RepositoryState::NotGiven | RepositoryState::Foreign => return SuccessionVerdict::Trial,
+        // A promotion names this very node, so it cannot be a trial that has only copied a setting.
         RepositoryState::Unanswered if decision == OperatorDecision::Promoted => None,
         RepositoryState::Unanswered => return SuccessionVerdict::Undecided(WaitReason::Answer),
         RepositoryState::Answered(write) => write,
@@ -117,12 +118,9 @@ pub fn judge(SuccessionFacts { repository, copy, decision }: SuccessionFacts) ->
         OperatorDecision::None => Some(WaitReason::Quiet(write.timeline)),
         OperatorDecision::AtRestore | OperatorDecision::TakeOver | OperatorDecision::Promoted => None,
     };
-    first
-        .into_iter()
-        .chain(copy)
-        .filter_map(wait)
-        .max()
-        .map_or(SuccessionVerdict::Successor, SuccessionVerdict::Undecided)
+    // The old cluster may write to either repository, so the wait that takes more to end counts.
+    let longest = first.into_iter().chain(copy).filter_map(wait).max();
+    longest.map_or(SuccessionVerdict::Successor, SuccessionVerdict::Undecided)
 }
 
 #[cfg(test)]

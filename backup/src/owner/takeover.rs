@@ -11,9 +11,9 @@ use super::WriterInfo;
 use super::compare::has;
 use crate::catalog::end::EpochTailReader;
 use crate::catalog::history::TimelineRange;
-use crate::catalog::log_transfer::fetch_ahead;
-use crate::catalog::split_object_error;
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead};
 use crate::catalog::timeline::read_timeline;
+use crate::catalog::{LogCoverage, split_object_error};
 use crate::error::{Error, Result};
 use crate::repository::access::Access;
 use crate::repository::remembered::DocumentCache;
@@ -63,6 +63,7 @@ impl TakeoverCheck<'_> {
         }
         let last = end.map_or(Lsn::ZERO, |end| end.lsn);
         let search = async {
+            // The archive ends at or before the fork. The same LSN can still be another record, so compare its hash [I14].
             if previous == parent && last <= lsn {
                 let log = Arc::clone(&self.writer.log);
                 return blocking(move || end.map_or(Ok(false), |end| Ok(!has(&*log, end.into())?))).await;
@@ -82,6 +83,7 @@ impl TakeoverCheck<'_> {
         };
         match search.await {
             Err(e @ Error::Store { .. }) if !e.is_unusable() => Err(e),
+            // What cannot be read may contain such writes [I16].
             found => Ok(found.unwrap_or(true)),
         }
     }
@@ -106,13 +108,14 @@ impl TakeoverCheck<'_> {
     async fn has_write(&self, range: TimelineRange, shared: Option<Lsn>) -> Result<bool> {
         let mut tail =
             EpochTailReader::open(self.access, self.writer.id.cluster, range.timeline, None, self.documents).await?;
-        let (slices, missing) = tail.cover(shared.map_or(range.from, |lsn| lsn.min(range.to)), range.to).await?;
+        let LogCoverage { slices, missing } =
+            tail.cover(shared.map_or(range.from, |lsn| lsn.min(range.to)), range.to).await?;
         // Records without a log object are in a base backup, which does not say who wrote them.
         if slices.len() > OBJECTS_MAX || missing.iter().any(|gap| Some(gap.last) > shared) {
             return Ok(true);
         }
         let mut objects = fetch_ahead(self.access.clone(), slices);
-        while let Some((slice, object)) = objects.try_next().await? {
+        while let Some(FetchedSlice { slice, object }) = objects.try_next().await? {
             let log = Arc::clone(&self.writer.log);
             let is_write = self.writer.is_client_write;
             let mut is_found = false;

@@ -56,26 +56,26 @@ pub(super) fn open(url: &BucketUrl, own: &EnvVariables) -> Result<BucketClient> 
     let mut versions = None;
     let (store, warnings) = match url.scheme() {
         "s3" => {
-            let (builder, variables) =
+            let Configured { builder, variables } =
                 configured(own, &environment, "AWS_", AmazonS3Builder::from_env, AmazonS3Builder::with_config);
-            let (options, mut warnings) = client_options(variables, "AWS_");
+            let HttpSettings { options, mut warnings } = client_options(variables, "AWS_");
             let bundle = own.iter().chain(&environment).find(|(name, path)| name == CA_BUNDLE && !path.is_empty());
             let roots = bundle.map(|(_, path)| read_roots(path.trim_end())).transpose();
             let roots = roots.map_err(|why| warnings.push(format!("{CA_BUNDLE} is ignored: {why}")));
             let options = roots.into_iter().flatten().flatten().fold(options, ClientOptions::with_root_certificate);
             let has_profile = variables.iter().any(|(name, _)| name == "AWS_PROFILE");
-            let (store, own) = s3(builder, options, url, has_profile)?;
+            let S3Bucket { store, versions: own } = s3(builder, options, url, has_profile)?;
             versions = Some(own);
             (store, warnings)
         }
         "gs" => {
             let from_env = GoogleCloudStorageBuilder::from_env;
             let set = GoogleCloudStorageBuilder::with_config;
-            let (builder, variables) = configured(own, &environment, "GOOGLE_", from_env, set);
-            if let Some((name, endpoint)) = google_endpoint(&builder) {
+            let Configured { builder, variables } = configured(own, &environment, "GOOGLE_", from_env, set);
+            if let Some(EndpointSetting { name, endpoint }) = google_endpoint(&builder) {
                 check_endpoint(&endpoint).map_err(|what| url.invalid(format!("{name} {what}")))?;
             }
-            let (options, warnings) = client_options(variables, "GOOGLE_");
+            let HttpSettings { options, warnings } = client_options(variables, "GOOGLE_");
             let builder = builder.with_url(url.bucket()).with_client_options(options).with_retry(retry());
             // Deletes in batches use Google's JSON API, which no test of ours covers.
             let builder = builder.with_disable_bulk_delete(true);
@@ -85,9 +85,9 @@ pub(super) fn open(url: &BucketUrl, own: &EnvVariables) -> Result<BucketClient> 
         _ => {
             let from_env = MicrosoftAzureBuilder::from_env;
             let set = MicrosoftAzureBuilder::with_config;
-            let (builder, variables) = configured(own, &environment, "AZURE_", from_env, set);
+            let Configured { builder, variables } = configured(own, &environment, "AZURE_", from_env, set);
             check_azure(&builder).map_err(|what| url.invalid(what))?;
-            let (options, warnings) = client_options(variables, "AZURE_");
+            let HttpSettings { options, warnings } = client_options(variables, "AZURE_");
             let builder = builder.with_url(url.bucket()).with_client_options(options).with_retry(retry());
             let store = credentials::az(builder).and_then(MicrosoftAzureBuilder::build);
             (prefixed(store.map_err(|e| url.invalid(credentials::explain_az(&e)))?, url), warnings)
@@ -96,19 +96,27 @@ pub(super) fn open(url: &BucketUrl, own: &EnvVariables) -> Result<BucketClient> 
     Ok(BucketClient { store, versions, warnings })
 }
 
-/// Returns the name and the value of the setting that replaces the endpoint of Google Cloud Storage, if there is one.
+/// An endpoint that the operator has set.
+struct EndpointSetting {
+    /// The name of the setting, for messages.
+    name: &'static str,
+    endpoint: String,
+}
+
+/// Returns the setting that replaces the endpoint of Google Cloud Storage, if there is one.
 #[expect(clippy::disallowed_methods, reason = "the operator's file, not one of the store")]
-fn google_endpoint(builder: &GoogleCloudStorageBuilder) -> Option<(&'static str, String)> {
+fn google_endpoint(builder: &GoogleCloudStorageBuilder) -> Option<EndpointSetting> {
     let value = |key| builder.get_config_value(&key);
     if let Some(endpoint) = value(GoogleConfigKey::BaseUrl) {
-        return Some(("GOOGLE_BASE_URL", endpoint));
+        return Some(EndpointSetting { name: "GOOGLE_BASE_URL", endpoint });
     }
     // The client reports a key that cannot be read.
     let key: serde_json::Value = match value(GoogleConfigKey::ServiceAccount) {
         Some(path) => serde_json::from_reader(BufReader::new(std::fs::File::open(path).ok()?)).ok()?,
         None => serde_json::from_str(&value(GoogleConfigKey::ServiceAccountKey)?).ok()?,
     };
-    Some(("gcs_base_url in the key of the service account", key.get("gcs_base_url")?.as_str()?.to_owned()))
+    let endpoint = key.get("gcs_base_url")?.as_str()?.to_owned();
+    Some(EndpointSetting { name: "gcs_base_url in the key of the service account", endpoint })
 }
 
 /// Checks the variables that make up the address of a container in Azure.
@@ -142,20 +150,33 @@ fn configured<'a, B: Default, K: FromStr>(
     prefix: &str,
     from_env: fn() -> B,
     set: fn(B, K, String) -> B,
-) -> (B, &'a EnvVariables) {
+) -> Configured<'a, B> {
     let known = |(name, value): &(String, String)| {
         Some((name.to_lowercase().parse().ok().filter(|_| name.starts_with(prefix))?, value.trim_end().to_owned()))
     };
     let (builder, variables) =
         if own.iter().any(|one| known(one).is_some()) { (B::default(), own) } else { (from_env(), environment) };
-    (variables.iter().filter_map(known).fold(builder, |builder, (key, value)| set(builder, key, value)), variables)
+    let builder = variables.iter().filter_map(known).fold(builder, |builder, (key, value)| set(builder, key, value));
+    Configured { builder, variables }
 }
 
-/// Returns the options of the HTTP client that the variables with this prefix set, such as a proxy, and a warning for each invalid one.
+/// The builder of a store's client, and the variables that it was configured from.
+struct Configured<'a, B> {
+    builder: B,
+    variables: &'a EnvVariables,
+}
+
+struct HttpSettings {
+    options: ClientOptions,
+    /// A warning for each variable that is invalid.
+    warnings: Vec<String>,
+}
+
+/// Returns the options of the HTTP client that the variables with this prefix set, such as a proxy.
 ///
 /// [`super::access`] limits the time of each request by the number of bytes that it transfers. The timeouts of the client would also
 /// run while a large object is uploaded, so no variable turns them on.
-fn client_options(variables: &EnvVariables, prefix: &str) -> (ClientOptions, Vec<String>) {
+fn client_options(variables: &EnvVariables, prefix: &str) -> HttpSettings {
     let mut options = ClientOptions::new().with_read_timeout_disabled().with_timeout_disabled();
     let mut warnings = Vec::new();
     for (name, value) in variables.iter().filter(|(_, value)| !value.trim().is_empty()) {
@@ -171,7 +192,7 @@ fn client_options(variables: &EnvVariables, prefix: &str) -> (ClientOptions, Vec
             _ => warnings.push(format!("{name} is ignored, because its value is invalid")),
         }
     }
-    (options, warnings)
+    HttpSettings { options, warnings }
 }
 
 #[expect(clippy::disallowed_methods, reason = "the operator's file, not one of the store")]
@@ -188,12 +209,12 @@ fn read_roots(path: &str) -> std::result::Result<Vec<Certificate>, String> {
     roots.ok_or_else(|| format!("{path} must contain certificates in PEM format"))
 }
 
-fn s3(
-    builder: AmazonS3Builder,
-    mut options: ClientOptions,
-    url: &BucketUrl,
-    has_profile: bool,
-) -> Result<(Arc<dyn ObjectStore>, Arc<dyn VersionApi>)> {
+struct S3Bucket {
+    store: Arc<dyn ObjectStore>,
+    versions: Arc<dyn VersionApi>,
+}
+
+fn s3(builder: AmazonS3Builder, mut options: ClientOptions, url: &BucketUrl, has_profile: bool) -> Result<S3Bucket> {
     let mut builder = builder.with_url(url.bucket());
     // The builder keeps the first value of AWS_DEFAULT_REGION, which may have a line end.
     if let Some(region) = url.region.clone().or_else(|| builder.get_config_value(&AmazonS3ConfigKey::Region)) {
@@ -219,7 +240,7 @@ fn s3(
     let with = builder.clone().with_checksum_algorithm(Checksum::SHA256).build().map_err(invalid)?;
     let versions = Arc::new(S3Versions::new(&builder, &with, &url.prefix, options).map_err(invalid)?);
     let without = builder.with_disable_bulk_delete(true).build().map_err(invalid)?;
-    Ok((prefixed(ChecksummingStore::new(with, without), url), versions))
+    Ok(S3Bucket { store: prefixed(ChecksummingStore::new(with, without), url), versions })
 }
 
 /// Returns a bucket with the credentials of `builder`, not with those of the environment.
@@ -228,7 +249,9 @@ pub(crate) fn s3_with(builder: AmazonS3Builder, text: &str) -> (Arc<dyn ObjectSt
     let super::url::StorageLocation::Bucket(url) = super::url::parse(text).unwrap().location else {
         panic!("not a bucket")
     };
-    s3(builder, client_options(&[], "AWS_").0.with_no_system_certificates(true), &url, false).unwrap()
+    let options = client_options(&[], "AWS_").options.with_no_system_certificates(true);
+    let S3Bucket { store, versions } = s3(builder, options, &url, false).unwrap();
+    (store, versions)
 }
 
 fn prefixed(store: impl ObjectStore, url: &BucketUrl) -> Arc<dyn ObjectStore> {
@@ -264,7 +287,8 @@ mod tests {
             ("AWS_DEFAULT_CONTENT_TYPE", "two\nlines"),
             ("AZURE_ALLOW_HTTP", "true"),
         ];
-        let (options, warnings) = client_options(&variables.map(|(name, value)| (name.into(), value.into())), "AWS_");
+        let HttpSettings { options, warnings } =
+            client_options(&variables.map(|(name, value)| (name.into(), value.into())), "AWS_");
         let value = |key| options.get_config_value(&key);
         assert_eq!(value(ClientConfigKey::ProxyUrl).unwrap(), "http://127.0.0.1:1");
         assert_eq!((value(ClientConfigKey::Timeout), value(ClientConfigKey::ReadTimeout)), (None, None));

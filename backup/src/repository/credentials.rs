@@ -43,7 +43,7 @@ fn error(cause: impl Into<Cause>) -> object_store::Error {
 /// Checks a text that becomes a header, if there is one.
 pub(super) fn check_header(name: &str, text: Option<impl AsRef<str>>) -> CheckResult {
     let is_valid = text.is_none_or(|text| HeaderValue::from_str(text.as_ref()).is_ok());
-    is_valid.then_some(()).ok_or_else(|| format!("{name} must be one line, without control characters"))
+    if is_valid { Ok(()) } else { Err(format!("{name} must be one line, without control characters")) }
 }
 
 fn check_url(name: &str, text: Option<String>) -> CheckResult {

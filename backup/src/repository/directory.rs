@@ -113,19 +113,25 @@ pub(super) async fn is_listed(root: Arc<Path>, at: ObjectPath) -> Result<bool> {
 
 /// The user and the group of a repository, if they are known.
 #[derive(Clone, Copy, Debug)]
-struct Owner(Option<(u32, u32)>);
+struct Owner(Option<Account>);
+
+#[derive(Clone, Copy, Debug)]
+struct Account {
+    user: u32,
+    group: u32,
+}
 
 impl Owner {
     fn of(root: &Path) -> Self {
         // The directory itself may belong to root, as mount points do.
         let found = root.join(ObjectName::Repo.to_string()).metadata().or_else(|_| root.metadata());
-        Self(found.ok().map(|found| (found.uid(), found.gid())))
+        Self(found.ok().map(|found| Account { user: found.uid(), group: found.gid() }))
     }
 
     /// Takes over a file or directory that root has just created. The node could not use it otherwise.
     fn receive(self, path: &Path) -> io::Result<()> {
         match self.0 {
-            Some((user, group)) if user != 0 && path.symlink_metadata()?.uid() == 0 => {
+            Some(Account { user, group }) if user != 0 && path.symlink_metadata()?.uid() == 0 => {
                 // In a container or on a network disk, root may lack this right. The node itself can be that root.
                 match lchown(path, Some(user), Some(group)) {
                     Err(e) if matches!(e.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) => {

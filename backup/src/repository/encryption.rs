@@ -222,7 +222,10 @@ impl KeyRing {
             let key = match &object {
                 Some((of, key)) if of == header => key,
                 Some(_) => return Err(damaged("it was put together from different objects")),
-                None => &object.insert((*header, self.object_key(name, header)?)).1,
+                None => {
+                    let (_, key) = object.insert((*header, self.object_key(name, header)?));
+                    key
+                }
             };
             let is_last = (number + 1) * BLOCK_BYTES >= total;
             let opened = key.open_in_place(nonce(number, is_last), Aad::from(text.as_bytes()), body);

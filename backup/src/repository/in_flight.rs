@@ -158,7 +158,13 @@ impl TransferLimiter {
         };
         // A result keeps its permit until it is returned, because it needs memory while an earlier download is slow.
         let started = stream::iter(downloads).filter_map(start);
-        started.buffered(REQUESTS_MAX).map(|done| done?.0).boxed()
+        started
+            .buffered(REQUESTS_MAX)
+            .map(|done| {
+                let (result, _permit) = done?;
+                result
+            })
+            .boxed()
     }
 }
 

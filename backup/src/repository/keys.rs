@@ -39,6 +39,13 @@ impl Access {
     }
 }
 
+/// The newest document with data keys.
+struct NewestKeys {
+    /// The number in its name.
+    number: u64,
+    doc: KeysDoc,
+}
+
 impl Repository {
     /// Checks that this repository was opened with a key if it needs one, and only then.
     pub(super) fn check_key(&self, doc: &RepoDoc) -> Result<()> {
@@ -57,9 +64,9 @@ impl Repository {
         let with = |doc: KeysDoc| stored.with_keys(doc.keys.into_iter().map(|k| k.key).collect());
         let (error, warn) = match (self.newest_keys(stored, key, cluster).await, self.inner.older_keys) {
             (Err(e), Some(warn)) if is_unreadable(&e) => (e, warn),
-            (newest, _) => return Ok(with(newest?.1)),
+            (newest, _) => return Ok(with(newest?.doc)),
         };
-        let (listed, _) = stored.list(ListingScope::Keys).await?;
+        let listed = stored.list_objects(ListingScope::Keys).await?;
         let (newest, older) = listed.split_last().map_or((None, &[][..]), |(newest, older)| (Some(newest), older));
         // Stray documents follow the real one, however many there are.
         for listed in older.iter().take(OLDER_MAX).rev() {
@@ -104,15 +111,14 @@ impl Repository {
         }
     }
 
-    /// Returns the number and the content of the newest document.
-    async fn newest_keys(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<(u64, KeysDoc)> {
+    async fn newest_keys(&self, stored: &Access, key: &Key, cluster: ClusterId) -> Result<NewestKeys> {
         for _ in 0..ATTEMPTS {
-            let (listed, _) = stored.list(ListingScope::Keys).await?;
+            let listed = stored.list_objects(ListingScope::Keys).await?;
             let Some(name @ ObjectName::Keys(number)) = listed.last().map(|l| l.name) else { break };
             match self.read_keys(stored, name, key, cluster).await {
                 // The key was changed after the listing.
                 Err(e) if e.is_not_found() => {}
-                doc => return Ok((number, doc?)),
+                doc => return Ok(NewestKeys { number, doc: doc? }),
             }
         }
         Err(Error::damaged("keys/", "the data keys are missing, and nothing can be read without them"))
@@ -161,7 +167,7 @@ impl Repository {
         let stored = self.stored(false).await?;
         let Some(old) = &self.inner.key else { return Err(Error::NoKey(self.url().to_owned())) };
         let newest = match self.newest_keys(&stored, old, repo.cluster).await {
-            Ok((number, mut doc)) => {
+            Ok(NewestKeys { number, mut doc }) => {
                 doc.keys.push(self.new_data_key()?);
                 let access = stored.with_keys(vec![new.clone()]);
                 if let Err(e) = create_document(&access, &ObjectName::Keys(number + 1), &doc).await {
@@ -172,11 +178,11 @@ impl Repository {
             }
             // An earlier attempt may have been interrupted before it deleted the old documents.
             Err(wrong @ Error::WrongKey { .. }) => {
-                self.newest_keys(&stored, new, repo.cluster).await.map_err(|_| wrong)?.0
+                self.newest_keys(&stored, new, repo.cluster).await.map_err(|_| wrong)?.number
             }
             Err(e) => return Err(e),
         };
-        let (listed, _) = stored.list(ListingScope::Keys).await?;
+        let listed = stored.list_objects(ListingScope::Keys).await?;
         let old: Vec<_> = listed.iter().map(|l| l.name).filter(|n| *n < ObjectName::Keys(newest)).collect();
         match stored.delete(&old).await {
             Err(e) if !e.is_transient() => Ok(false),

@@ -44,25 +44,51 @@ pub struct ListedObject {
     pub written_us: u64,
 }
 
+/// The result of a listing.
+#[derive(Clone, Debug, Default)]
+pub struct Listing {
+    /// The objects whose names this program understands.
+    pub objects: Vec<ListedObject>,
+    /// The other names. A newer release may have written them.
+    pub unknown: UnknownNames,
+}
+
+/// The directories in `wal/`.
+#[derive(Debug, Default)]
+pub(crate) struct LogDirectories {
+    /// The timelines that have a directory, also those without any document.
+    pub(crate) timelines: BTreeSet<TimelineId>,
+    pub(crate) unknown: UnknownNames,
+}
+
 impl Access {
-    /// Lists a group of objects in order of their names. Also returns the names that are unknown.
+    /// Lists a group of objects in order of their names, and ignores the names that are unknown.
     ///
     /// # Errors
     /// An error of the store; `Damaged` if there are too many objects.
-    pub async fn list(&self, what: ListingScope) -> Result<(Vec<ListedObject>, UnknownNames)> {
+    pub async fn list_objects(&self, what: ListingScope) -> Result<Vec<ListedObject>> {
+        Ok(self.list_with_unknown(what).await?.objects)
+    }
+
+    /// As [`Access::list_objects`], but also returns the names that are unknown.
+    pub(crate) async fn list_with_unknown(&self, what: ListingScope) -> Result<Listing> {
         self.list_until(what, None, |_| Some(true), |_| false).await
     }
 
-    /// As [`Access::list`], for any number of objects. Each part has later names than the one before.
-    pub(crate) fn list_in_parts(&self, what: ListingScope) -> BoxStream<'_, Result<(Vec<ListedObject>, UnknownNames)>> {
+    /// Returns the fields of [`Access::list_with_unknown`] as a pair.
+    pub(crate) async fn list(&self, what: ListingScope) -> Result<(Vec<ListedObject>, UnknownNames)> {
+        self.list_with_unknown(what).await.map(|Listing { objects, unknown }| (objects, unknown))
+    }
+
+    /// As [`Access::list_with_unknown`], for any number of objects. Each part has later names than the one before.
+    pub(crate) fn list_in_parts(&self, what: ListingScope) -> BoxStream<'_, Result<Listing>> {
         // The state is the name after which the next part begins, or `None` after the last part.
         let next = move |after: Option<Option<ObjectName>>| async move {
             let Some(after) = after else { return Ok(None) };
-            let (mut found, unknown) =
-                self.list_unsorted(what, after, |_| Some(true), |found| found.len() >= PART).await?;
-            let rest = found.get(PART - 1).map(|last| Some(last.name));
-            found.sort_unstable();
-            Ok(Some(((found, unknown), rest)))
+            let mut part = self.list_unsorted(what, after, |_| Some(true), |found| found.len() >= PART).await?;
+            let rest = part.objects.get(PART - 1).map(|last| Some(last.name));
+            part.objects.sort_unstable();
+            Ok(Some((part, rest)))
         };
         stream::try_unfold(Some(None), next).boxed()
     }
@@ -75,7 +101,7 @@ impl Access {
 
     /// Lists the objects of a group whose names sort after `after`.
     pub(crate) async fn list_after(&self, what: ListingScope, after: ObjectName) -> Result<Vec<ListedObject>> {
-        Ok(self.list_until(what, Some(after), |_| Some(true), |_| false).await?.0)
+        Ok(self.list_until(what, Some(after), |_| Some(true), |_| false).await?.objects)
     }
 
     pub(crate) async fn list_epochs_from(&self, timeline: TimelineId, first: Epoch) -> Result<Vec<ListedObject>> {
@@ -99,20 +125,20 @@ impl Access {
         max: usize,
         select: impl Fn(&ListedObject) -> Option<bool>,
     ) -> Result<Vec<ListedObject>> {
-        Ok(self.list_until(what, None, select, |found| found.len() >= max).await?.0)
+        Ok(self.list_until(what, None, select, |found| found.len() >= max).await?.objects)
     }
 
     /// Lists the log objects of an epoch that contain `from` or later records. Ends early when `is_enough` returns true
     /// for the objects found so far, if the store lists the epoch's objects in order. Also returns the names that are unknown.
     ///
     /// # Errors
-    /// As [`Access::list`].
+    /// As [`Access::list_objects`].
     pub async fn list_log(
         &self,
         epoch: &EpochDoc,
         from: Lsn,
         is_enough: impl Fn(&[ListedObject]) -> bool,
-    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
+    ) -> Result<Listing> {
         self.list_log_until(epoch, from, |found| epoch.has_sorted_log() && is_enough(found)).await
     }
 
@@ -129,7 +155,7 @@ impl Access {
         epoch: &EpochDoc,
         records: RangeInclusive<Lsn>,
         max: usize,
-    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
+    ) -> Result<Listing> {
         let in_order = epoch.has_sorted_log();
         let (from, to) = records.into_inner();
         let is_past = |listed: &ListedObject| matches!(listed.name, ObjectName::Wal(name) if name.last >= to);
@@ -139,19 +165,15 @@ impl Access {
             }
             in_order && (found.len() >= max || found.iter().nth_back(LIST_PAGE - 1).is_some_and(is_past))
         };
-        let (mut found, unknown) = self.list_log_until(epoch, from, is_enough).await?;
-        keep_first(&mut found, max);
-        found.sort_unstable();
-        Ok((found, unknown))
+        let mut listing = self.list_log_until(epoch, from, is_enough).await?;
+        keep_first(&mut listing.objects, max);
+        listing.objects.sort_unstable();
+        Ok(listing)
     }
 
     /// Lists the log objects of an epoch that contain `from` or later records, and those of all later epochs, with one request.
     /// Returns at most [`LIST_PAGE`] of them, and the names that are unknown. The epoch must have a sorted log.
-    pub(crate) async fn list_log_onward(
-        &self,
-        epoch: &EpochDoc,
-        from: Lsn,
-    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
+    pub(crate) async fn list_log_onward(&self, epoch: &EpochDoc, from: Lsn) -> Result<Listing> {
         let before = WalName::new(epoch.timeline, epoch.epoch, Lsn::MAX, from.prev());
         self.list_until(ListingScope::Log(epoch.timeline), Some(ObjectName::Wal(before)), |_| Some(true), |_| true)
             .await
@@ -162,10 +184,10 @@ impl Access {
         epoch: &EpochDoc,
         from: Lsn,
         is_enough: impl Fn(&mut Vec<ListedObject>) -> bool,
-    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
-        let (mut found, unknown) = self.list_log_once(epoch, from..=Lsn::MAX, is_enough).await?;
-        self.list_gaps_again(epoch, from, &mut found).await?;
-        Ok((found, unknown))
+    ) -> Result<Listing> {
+        let mut listing = self.list_log_once(epoch, from..=Lsn::MAX, is_enough).await?;
+        self.list_gaps_again(epoch, from, &mut listing.objects).await?;
+        Ok(listing)
     }
 
     /// Adds the objects that a listing has missed in an epoch, from `from` on. A gap counts only if a second listing confirms it.
@@ -174,7 +196,7 @@ impl Access {
     /// order, so those in a gap exist when the second listing begins. Later ones are left out, because they could have new gaps.
     async fn list_gaps_again(&self, epoch: &EpochDoc, from: Lsn, found: &mut Vec<ListedObject>) -> Result<()> {
         if let Some(gaps) = span_of_gaps(found, epoch.epoch, from.max(epoch.start_lsn)) {
-            found.extend(self.list_log_once(epoch, gaps, |_| false).await?.0);
+            found.extend(self.list_log_once(epoch, gaps, |_| false).await?.objects);
             found.sort_unstable();
             found.dedup_by_key(|listed| listed.name);
         }
@@ -186,7 +208,7 @@ impl Access {
         epoch: &EpochDoc,
         records: RangeInclusive<Lsn>,
         is_enough: impl Fn(&mut Vec<ListedObject>) -> bool,
-    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
+    ) -> Result<Listing> {
         let (from, to) = records.into_inner();
         let in_order = epoch.has_sorted_log();
         let before =
@@ -205,11 +227,11 @@ impl Access {
         after: Option<ObjectName>,
         select: impl Fn(&ListedObject) -> Option<bool>,
         is_enough: impl Fn(&mut Vec<ListedObject>) -> bool,
-    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
-        let (mut found, unknown) = self.list_unsorted(what, after, select, is_enough).await?;
+    ) -> Result<Listing> {
+        let mut listing = self.list_unsorted(what, after, select, is_enough).await?;
         // Log objects compare by their first records, which their names have last.
-        found.sort_unstable();
-        Ok((found, unknown))
+        listing.objects.sort_unstable();
+        Ok(listing)
     }
 
     /// Returns the objects in the order of the store.
@@ -219,7 +241,7 @@ impl Access {
         after: Option<ObjectName>,
         select: impl Fn(&ListedObject) -> Option<bool>,
         is_enough: impl Fn(&mut Vec<ListedObject>) -> bool,
-    ) -> Result<(Vec<ListedObject>, UnknownNames)> {
+    ) -> Result<Listing> {
         let prefix = what.path();
         let after = after.map(|name| name.path());
         let listed = self
@@ -248,7 +270,7 @@ impl Access {
                         break;
                     }
                 }
-                Ok(Some((found, unknown)))
+                Ok(Some(Listing { objects: found, unknown }))
             })
             .await?;
         listed.ok_or_else(|| Error::damaged(&prefix, "it contains too many objects"))
@@ -304,9 +326,9 @@ impl Access {
         what: ListingScope,
         after: Option<ObjectName>,
     ) -> Result<Vec<(ObjectName, PastObjectState)>> {
-        let (Some(past), dir, after) = (&self.past, what.path(), after.map(|name| name.path())) else {
-            return Ok(Vec::new());
-        };
+        let Some(past) = &self.past else { return Ok(Vec::new()) };
+        let dir = what.path();
+        let after = after.map(|name| name.path());
         let first_page = || {
             let states = past.states(Some(&dir), after.as_ref());
             let later = states.try_filter(|(name, _)| std::future::ready(self.is_after(name, after.as_ref())));
@@ -318,7 +340,8 @@ impl Access {
 
     /// In a store of an earlier time, returns what a name stood for.
     pub(crate) async fn state(&self, name: ObjectName) -> Result<Option<PastObjectState>> {
-        let (Some(past), path) = (&self.past, name.path()) else { return Ok(None) };
+        let Some(past) = &self.past else { return Ok(None) };
+        let path = name.path();
         self.read("look up", name, || past.state(&path)).await.map(Some)
     }
 
@@ -331,12 +354,11 @@ impl Access {
         })
     }
 
-    /// Returns the timelines that have a directory for log objects, also those without any document. Also returns the names of other
-    /// directories, which are unknown.
+    /// Lists the directories for log objects.
     ///
     /// # Errors
     /// An error of the store.
-    pub(crate) async fn list_logs(&self) -> Result<(BTreeSet<TimelineId>, UnknownNames)> {
+    pub(crate) async fn list_logs(&self) -> Result<LogDirectories> {
         let prefix = Path::from("wal");
         let listed = self.read_small("list", &prefix, || self.store().list_with_delimiter(Some(&prefix))).await?;
         let mut found = BTreeSet::new();
@@ -350,7 +372,7 @@ impl Access {
             }
         }
         listed.objects.iter().for_each(|object| unknown.insert(object.location.as_ref()));
-        Ok((found, unknown))
+        Ok(LogDirectories { timelines: found, unknown })
     }
 
     /// Returns the numbers of the directories in `owner` or `inventory`.
@@ -433,7 +455,7 @@ mod tests {
             access.create(&name(n), Bytes::new()).await.unwrap();
         }
         let epoch = EpochDoc { format: 1, ..epoch_doc(TimelineId(1), 1, 1) };
-        let (found, _) = access.list_first_log(&epoch, Lsn(101)..=Lsn::MAX, 1000).await.unwrap();
+        let found = access.list_first_log(&epoch, Lsn(101)..=Lsn::MAX, 1000).await.unwrap().objects;
         assert_eq!(found.iter().map(|l| l.name).collect::<Vec<_>>(), (101..=1100).map(name).collect::<Vec<_>>());
     }
 }

@@ -395,7 +395,7 @@ impl Repository {
             stored => stored?,
         };
         // A directory stays when its files are deleted.
-        let logs = stored.list_logs().await?.0.into_iter().map(ListingScope::Log);
+        let logs = stored.list_logs().await?.timelines.into_iter().map(ListingScope::Log);
         for what in [ListingScope::Timelines, ListingScope::Bases].into_iter().chain(logs).collect::<Vec<_>>() {
             // Another writer may have created the repository meanwhile.
             if !stored.find(what, listing::LIST_PAGE, |_| Some(true)).await?.is_empty()

@@ -83,9 +83,15 @@ pub enum ConditionalMultipartSupport {
     Unknown,
 }
 
-/// The result of the last test of a store, and when it ended.
+#[derive(Clone, Copy, Debug)]
+struct SupportTest {
+    found: ConditionalMultipartSupport,
+    ended_at: Instant,
+}
+
+/// The last test of a store.
 #[derive(Debug, Default)]
-pub(crate) struct CachedSupportTest(tokio::sync::Mutex<Option<(ConditionalMultipartSupport, Instant)>>);
+pub(crate) struct CachedSupportTest(tokio::sync::Mutex<Option<SupportTest>>);
 
 /// An upload in parts. End it with [`MultipartWriter::complete`] or [`MultipartWriter::abort`]: the store charges for parts that remain.
 pub(crate) struct MultipartWriter {
@@ -213,10 +219,13 @@ impl Access {
     pub async fn parts_condition(&self) -> ConditionalMultipartSupport {
         let mut tested = self.transfers().multipart_support.0.lock().await;
         match *tested {
-            Some((found @ (ConditionalMultipartSupport::Enforced | ConditionalMultipartSupport::Ignored), _)) => {
+            Some(SupportTest {
+                found: found @ (ConditionalMultipartSupport::Enforced | ConditionalMultipartSupport::Ignored),
+                ..
+            }) => {
                 return found;
             }
-            Some((found, at)) if at.elapsed() < TEST_AGAIN_AFTER => return found,
+            Some(SupportTest { found, ended_at }) if ended_at.elapsed() < TEST_AGAIN_AFTER => return found,
             _ => {}
         }
         let name = ObjectName::Probe(new_ulid(&self.env));
@@ -228,11 +237,11 @@ impl Access {
         self.discard(&name).await;
         let error = result.as_ref().err().map(Error::to_string);
         let found = result.unwrap_or(ConditionalMultipartSupport::Unknown);
-        if found != ConditionalMultipartSupport::Enforced && tested.is_none_or(|(before, _)| before != found) {
+        if found != ConditionalMultipartSupport::Enforced && tested.is_none_or(|before| before.found != found) {
             let what = "cannot create objects in parts safely in this store, so the archive uses one connection";
             tracing::info!(url = self.url(), condition = ?found, error, "{what}");
         }
-        *tested = Some((found, Instant::now()));
+        *tested = Some(SupportTest { found, ended_at: Instant::now() });
         found
     }
 

@@ -62,8 +62,23 @@ struct PinState {
     doc: PinDoc,
     /// The objects that may exist, oldest first.
     attempts: Mutex<VecDeque<Ulid>>,
-    /// The last successful renewal, and the monotonic time at which it started.
-    renewed: Mutex<(Ulid, Duration)>,
+    /// The last successful renewal.
+    renewed: Mutex<Renewal>,
+}
+
+#[derive(Debug)]
+struct Renewal {
+    id: Ulid,
+    /// When its request started, in monotonic time.
+    started: Duration,
+}
+
+/// What a listing of the pins shows.
+struct OtherPins {
+    /// When the store received the last renewal of our own pin, in microseconds since the Unix epoch.
+    now_us: u64,
+    /// The other pins that had not expired or ended by then.
+    names: Vec<ObjectName>,
 }
 
 fn pin_id(env: &Env, deletes: bool, random: u128) -> Ulid {
@@ -88,7 +103,7 @@ impl PinState {
         self.create(id).await?;
         // A prune may have run while the pin was not valid, so it never becomes valid again.
         if self.check().is_ok() {
-            *self.renewed.lock() = (id, started);
+            *self.renewed.lock() = Renewal { id, started };
         }
         let excess = self.attempts.lock().len().saturating_sub(RENEWALS_KEPT);
         let expired: Vec<_> = self.attempts.lock().drain(..excess).map(ObjectName::Pin).collect();
@@ -98,7 +113,7 @@ impl PinState {
     }
 
     fn check(&self) -> Result<()> {
-        if self.env.clock.monotonic().saturating_sub(self.renewed.lock().1) > VALID_FOR {
+        if self.env.clock.monotonic().saturating_sub(self.renewed.lock().started) > VALID_FOR {
             return Err(Error::PinLost(self.access.url().to_owned()));
         }
         Ok(())
@@ -203,7 +218,7 @@ impl Repository {
         let env = self.env().clone();
         let id = pin_id(&env, deletes, new_ulid(&env).random());
         let doc = PinDoc { format: FORMAT, id, deletes, purpose: purpose.to_owned(), created_us: env.clock.wall().0 };
-        let renewed = Mutex::new((id, env.clock.monotonic()));
+        let renewed = Mutex::new(Renewal { id, started: env.clock.monotonic() });
         let state = Arc::new(PinState { access, env, doc, attempts: Mutex::new([id].into()), renewed });
         if let Err(e) = state.create(id).await {
             // The store may have created the object, and only its response was lost.
@@ -266,21 +281,20 @@ impl Pin {
 
     /// Returns another pin that `matters` and has not expired. Only a prune sees all pins.
     async fn other(&self, matters: impl Fn(&PinDoc) -> bool) -> Result<Option<PinDoc>> {
-        let (_, others) = self.now_and_others().await?;
+        let others = self.list_others().await?.names;
         find(&self.state.access, others, matters).await
     }
 
     /// Returns a recent time of the store, in microseconds since the Unix epoch.
     pub(crate) async fn store_time(&self) -> Result<u64> {
-        Ok(self.now_and_others().await?.0)
+        Ok(self.list_others().await?.now_us)
     }
 
-    /// Returns when the store received the last renewal, and the other pins that had not expired or ended by then.
-    async fn now_and_others(&self) -> Result<(u64, Vec<ObjectName>)> {
+    async fn list_others(&self) -> Result<OtherPins> {
         let PinState { access, doc, .. } = &*self.state;
-        let own = self.state.renewed.lock().0;
+        let own = self.state.renewed.lock().id;
         let listed = if doc.deletes {
-            access.list(ListingScope::Pins).await?.0
+            access.list_objects(ListingScope::Pins).await?
         } else {
             access.list_after(ListingScope::Pins, ObjectName::Pin(Ulid(own.0.saturating_sub(1)))).await?
         };
@@ -289,7 +303,7 @@ impl Pin {
         let now = renewal.ok_or_else(|| Error::PinLost(access.url().to_owned()))?.written_us;
         let mut others = live(&listed, now);
         others.remove(&own.random());
-        Ok((now, others.into_values().collect()))
+        Ok(OtherPins { now_us: now, names: others.into_values().collect() })
     }
 }
 
@@ -297,7 +311,7 @@ impl Pin {
 /// so no backup may reuse the objects. Any pin stops it, unless that had expired at `now_us`.
 pub(crate) async fn delete_without_pin(access: &Access, names: &[ObjectName], now_us: u64) -> Result<Option<Error>> {
     let any = || async {
-        let (listed, _) = access.list(ListingScope::Pins).await?;
+        let listed = access.list_objects(ListingScope::Pins).await?;
         find(access, live(&listed, now_us).into_values().collect(), |_| true).await
     };
     delete_unless(access, names, any).await

@@ -120,7 +120,7 @@ impl ReadRetrier {
         self.stop.run_until_cancelled(timeout(PERMIT_TIMEOUT, self.permits.acquire())).await?.ok()?.ok()
     }
 
-    /// Allows one read fewer than are running. Repermits the permit if it is the last one.
+    /// Allows one read fewer than are running. Returns the permit if it is the last one.
     fn narrow<'a>(&self, turn: SemaphorePermit<'a>) -> Option<SemaphorePermit<'a>> {
         let mut state = self.state.lock();
         state.width -= self.permits.forget_permits(REQUESTS_MAX);

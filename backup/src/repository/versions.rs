@@ -39,8 +39,13 @@ pub(crate) struct ObjectVersion {
     pub(crate) bytes: Option<u64>,
 }
 
-/// The position after which a page starts: a name, and one of its versions or else all of them.
-pub(crate) type PageMarker = (String, Option<String>);
+/// The position after which a page starts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PageMarker {
+    pub(crate) name: String,
+    /// The ID of one version of that name. Without it, the page starts after all of them.
+    pub(crate) version: Option<String>,
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VersionQuery {

@@ -68,11 +68,12 @@ pub struct WriterId {
 
 impl WriterId {
     /// The node and the incarnation in what a writer uploads after it was fenced.
-    pub(crate) const FENCED: (u64, u64) = (0, u64::MAX);
+    pub(crate) const FENCED_NODE: u64 = 0;
+    pub(crate) const FENCED_INCARNATION: u64 = u64::MAX;
 
     /// Returns the identity for uploads after a fence. It tells them from those of a release that knows no fences.
     pub(crate) const fn fenced(self) -> Self {
-        Self { node: Self::FENCED.0, incarnation: Self::FENCED.1, ..self }
+        Self { node: Self::FENCED_NODE, incarnation: Self::FENCED_INCARNATION, ..self }
     }
 
     /// Fails with `NewerEpoch` if `epoch` is newer than the writer's epoch.

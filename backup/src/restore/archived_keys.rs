@@ -34,7 +34,7 @@ impl ArchivedKeys {
         options: &RestoreOptions,
     ) -> Result<Self> {
         let plan = reader.plan(Target::Lsn(lsn)).await?;
-        let (_, keys) = restore_prefix(reader.repository(), &plan, prefix, dir, options).await?;
+        let keys = restore_prefix(reader.repository(), &plan, prefix, dir, options).await?.restored;
         Ok(Self { reader: reader.clone(), keys, log: LogCursor::new(reader, lsn, lsn) })
     }
 

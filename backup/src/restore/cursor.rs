@@ -7,7 +7,7 @@ use mainstay_engine::{Lsn, Position};
 
 use super::plan::ArchiveReader;
 use crate::catalog::LogSlice;
-use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead};
 use crate::error::{Error, Result};
 use crate::repository::wal_object::WalObject;
 
@@ -20,7 +20,7 @@ pub struct LogCursor {
     previous: Option<Position>,
     /// No record after this one is downloaded.
     last: Lsn,
-    objects: Option<BoxStream<'static, Result<(LogSlice, WalObject)>>>,
+    objects: Option<BoxStream<'static, Result<FetchedSlice>>>,
     open: Option<OpenObject>,
 }
 
@@ -94,7 +94,7 @@ impl LogCursor {
                 continue;
             };
             match objects.next().await {
-                Some(Ok((slice, object))) => self.open = Some(OpenObject { slice, object, offset: 0 }),
+                Some(Ok(FetchedSlice { slice, object })) => self.open = Some(OpenObject { slice, object, offset: 0 }),
                 Some(Err(error)) => {
                     self.objects = None;
                     self.reader.avoid(error).await?;

@@ -40,14 +40,19 @@ pub(crate) struct Destination {
     _lock: Box<dyn LockGuard>,
 }
 
+struct LockedDirectory {
+    work: PathBuf,
+    lock: Box<dyn LockGuard>,
+}
+
 impl Destination {
     /// Locks and prepares the working directory for a restore into `dir` that needs the tables `wanted`. `origin` names
     /// what its replay starts from.
     pub(crate) fn prepare(fs: &dyn Fs, dir: &Path, wanted: &[TableRef], origin: &str) -> Result<Self> {
         // A suffix must not follow a final slash.
         let dir: PathBuf = dir.components().collect();
-        let (work, lock) = match fs.list(&dir) {
-            Ok(_) => (dir.clone(), lock_existing(fs, &dir)?),
+        let LockedDirectory { work, lock } = match fs.list(&dir) {
+            Ok(_) => LockedDirectory { work: dir.clone(), lock: lock_existing(fs, &dir)? },
             Err(e) if e.kind() == ErrorKind::NotFound => lock_new(fs, &dir)?,
             Err(e) if e.kind() == ErrorKind::NotADirectory => {
                 return Err(refuse(&dir, "is not a directory; choose another one"));
@@ -194,7 +199,7 @@ fn lock_existing(fs: &dyn Fs, dir: &Path) -> Result<Box<dyn LockGuard>> {
 }
 
 /// Creates and locks the working directory beside `dir`, which does not exist.
-fn lock_new(fs: &dyn Fs, dir: &Path) -> Result<(PathBuf, Box<dyn LockGuard>)> {
+fn lock_new(fs: &dyn Fs, dir: &Path) -> Result<LockedDirectory> {
     let Some(name) = dir.file_name() else { return Err(refuse(dir, "does not name a directory that can be created")) };
     let parent = parent(dir);
     fs.create_dir_all(parent).map_err(Error::io("create", parent))?;
@@ -208,7 +213,7 @@ fn lock_new(fs: &dyn Fs, dir: &Path) -> Result<(PathBuf, Box<dyn LockGuard>)> {
     if !names.iter().any(|n| n == MARKER) && foreign(&names).is_some() {
         return Err(refuse(&work, "is in the way and was not created by a restore; move it away"));
     }
-    Ok((work, lock))
+    Ok(LockedDirectory { work, lock })
 }
 
 fn lock(fs: &dyn Fs, dir: &Path, file: &Path) -> Result<Box<dyn LockGuard>> {

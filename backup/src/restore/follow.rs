@@ -16,14 +16,14 @@ use tokio::time::Instant;
 
 use crate::catalog::end::archived_lsn_with;
 use crate::catalog::latest::check_ended;
-use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead};
 use crate::catalog::timeline::read_listed_timeline;
-use crate::catalog::{Catalog, LogSlice, NAMES_AHEAD, TimelineArchive, split_object_error, wal_object};
+use crate::catalog::{Catalog, LogCoverage, LogSlice, NAMES_AHEAD, TimelineArchive, split_object_error, wal_object};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
 use crate::repository::documents::EpochDoc;
-use crate::repository::listing::LIST_PAGE;
+use crate::repository::listing::{LIST_PAGE, Listing};
 use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WalObject;
 use crate::restore::plan::{RestorePlan, Target, plan};
@@ -80,7 +80,7 @@ pub struct ArchiveTail {
 
 /// The log objects of one listing that were not returned yet.
 struct Batch {
-    objects: BoxStream<'static, Result<(LogSlice, WalObject)>>,
+    objects: BoxStream<'static, Result<FetchedSlice>>,
     /// The first record of the next object.
     next: Lsn,
     /// Whether the listing showed nothing after these objects, such as a gap.
@@ -93,8 +93,12 @@ impl fmt::Debug for Batch {
     }
 }
 
-/// The slices that follow a record, and whether the archive ends with them.
-type NextSlices = (Vec<LogSlice>, bool);
+/// The slices that follow a record.
+struct NextSlices {
+    slices: Vec<LogSlice>,
+    /// Whether the archive ends with them.
+    is_all: bool,
+}
 
 impl ArchiveTail {
     /// Creates a tail. Does not connect to the repository yet.
@@ -152,7 +156,7 @@ impl ArchiveTail {
     async fn try_next(&mut self, after: Lsn) -> Result<Vec<u8>> {
         loop {
             if let Some(mut batch) = self.batch.take().filter(|batch| batch.next == after.next()) {
-                if let Some((slice, object)) = batch.objects.next().await.transpose()? {
+                if let Some(FetchedSlice { slice, object }) = batch.objects.next().await.transpose()? {
                     self.batch = Some(Batch { next: slice.to.next(), ..batch });
                     return records_of(&slice, &object);
                 }
@@ -172,7 +176,7 @@ impl ArchiveTail {
     /// Lists the log objects after `after`. Returns `None` if there are none.
     async fn list(&mut self, after: Lsn) -> Result<Option<Batch>> {
         self.listed_at = Instant::now();
-        let (slices, is_all) = match self.poll(after).await? {
+        let NextSlices { slices, is_all } = match self.poll(after).await? {
             Some(found) => found,
             None => self.list_all(after.next()).await?,
         };
@@ -193,18 +197,18 @@ impl ArchiveTail {
         }
         let access = self.repository.access().await?;
         // The listing includes the object with the last record, because an empty one also results if the repository is gone.
-        let (listed, unknown) = access.list_log_onward(epoch, after).await?;
+        let Listing { objects: listed, unknown } = access.list_log_onward(epoch, after).await?;
         let has_lost_last = std::mem::replace(&mut self.has_last, !listed.is_empty()) && listed.is_empty();
         if has_lost_last || !unknown.is_empty() || listed.len() >= LIST_PAGE {
             return Ok(None);
         }
-        let objects: Vec<_> = listed.iter().filter_map(wal_object).filter(|(name, _)| name.last >= next).collect();
+        let objects: Vec<_> = listed.iter().filter_map(wal_object).filter(|object| object.name.last >= next).collect();
         if objects.is_empty() {
-            return Ok(Some((Vec::new(), true)));
+            return Ok(Some(NextSlices { slices: Vec::new(), is_all: true }));
         }
         let archive = TimelineArchive { objects, ..self.load_epochs(next).await? };
-        let (slices, missing) = archive.cover(self.timeline, next, Lsn::MAX);
-        Ok((missing.is_empty() && !slices.is_empty()).then_some((slices, true)))
+        let LogCoverage { slices, missing } = archive.cover(self.timeline, next, Lsn::MAX);
+        Ok((missing.is_empty() && !slices.is_empty()).then_some(NextSlices { slices, is_all: true }))
     }
 
     /// Lists the log of each epoch from `next` on. A standby that is far behind gets a part of it.
@@ -216,7 +220,7 @@ impl ArchiveTail {
             let end = archived_lsn_with(&self.repository, self.cluster, self.timeline, Lsn::ZERO, &self.documents);
             self.listed_end = split_object_error(end.await)?.ok().flatten().unwrap_or(listed);
         }
-        let (mut slices, missing) = archive.cover(self.timeline, next, listed);
+        let LogCoverage { mut slices, missing } = archive.cover(self.timeline, next, listed);
         if let Some(gap) = missing.first() {
             slices.retain(|p| p.to < gap.first);
         }
@@ -232,7 +236,7 @@ impl ArchiveTail {
                 });
             }
         }
-        Ok((slices, is_all && listed == Lsn::MAX))
+        Ok(NextSlices { slices, is_all: is_all && listed == Lsn::MAX })
     }
 
     async fn load_epochs(&mut self, from: Lsn) -> Result<TimelineArchive> {
@@ -250,7 +254,7 @@ impl ArchiveTail {
             return Ok(());
         }
         self.repository.verify_owner(Some(self.cluster)).await?;
-        let timelines = if self.is_named { Vec::new() } else { access.list(ListingScope::Timelines).await?.0 };
+        let timelines = if self.is_named { Vec::new() } else { access.list_objects(ListingScope::Timelines).await? };
         for listed in timelines.into_iter().filter(|listed| listed.name != ObjectName::Timeline(self.timeline)) {
             let Some(other) = read_listed_timeline(&access, self.cluster, listed, &self.documents).await? else {
                 continue;

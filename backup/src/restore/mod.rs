@@ -50,6 +50,7 @@ use crate::restore::plan::RestorePlan;
 pub use archived_keys::ArchivedKeys;
 pub use cursor::LogCursor;
 pub use prefix::{RestoredKeys, restore_keys};
+use replay::Replayed;
 use resume::ReplayStart;
 
 /// Maximum time to release the pin after a request to stop. Otherwise, it expires.
@@ -146,6 +147,15 @@ pub struct RestoreResult {
     pub finish: Duration,
 }
 
+/// What a restore has produced, and the plan that it has followed in the end.
+#[derive(Debug)]
+pub struct Followed<T> {
+    /// The plan that succeeded. It warns about the objects that were unusable.
+    pub plan: RestorePlan,
+    /// The result of that plan.
+    pub restored: T,
+}
+
 /// Executes a plan like [`execute`], but avoids objects that turn out to be unusable, if others have the same data.
 /// Returns the plan that succeeded, which warns about them.
 ///
@@ -161,8 +171,9 @@ pub fn restore<'a>(
         let env = repository.env();
         let began_us = env.clock.wall().0;
         let attempt = |plan| Box::pin(async move { execute(repository, &plan, dir, options).await }) as _;
-        let (plan, restored) = with_fallback(repository, plan, dir, options, attempt).await?;
+        let Followed { plan, restored } = with_fallback(repository, plan, dir, options, attempt).await?;
         if options.new_cluster.is_none() && !options.standby {
+            // Only data that keeps its cluster ID and begins a timeline can replace the old cluster, and so be a recovery.
             let recovery = Recovery { began_us, ..Recovery::of_restore(&plan, &restored, env.clock.wall().0) };
             record::leave(env, dir, recovery).await;
         }
@@ -177,12 +188,12 @@ async fn with_fallback<'a, T>(
     dir: &Path,
     options: &RestoreOptions,
     attempt: impl Fn(RestorePlan) -> BoxFuture<'a, Result<T>>,
-) -> Result<(RestorePlan, T)> {
+) -> Result<Followed<T>> {
     let mut plan = plan.clone();
     let mut unusable = Vec::new();
     loop {
         let error = match attempt(plan.clone()).await {
-            Ok(restored) => return Ok((plan, restored)),
+            Ok(restored) => return Ok(Followed { plan, restored }),
             Err(e) if options.stop.is_cancelled() => return Err(e),
             Err(e) => remote::naming_table(e, &plan.base.tables),
         };
@@ -283,12 +294,14 @@ async fn build(
     let restore = Restore::new(repository, &access, plan, dir, &destination, options);
     let point = (options.instant && !plan.base.is_empty()).then(|| remote::point_name(env.rng.next_u64()));
     let prepare = restore.prepare(point.as_deref(), destination.has_replay);
-    let (store_env, start) = unless_stopped(options, dir, prepare).await?;
+    let Prepared { env: store_env, start } = unless_stopped(options, dir, prepare).await?;
     let log_bytes: u64 = start.slices.iter().map(|p| p.bytes).sum();
     let fetched = env.clock.monotonic();
-    let (store, records) = restore.replay_all(store_env, start).await?;
+    let Replayed { store, records } = restore.replay_all(store_env, start).await?;
     let replayed = env.clock.monotonic();
     let cluster = options.new_cluster.unwrap_or(plan.cluster);
+    // The new timeline keeps later writes apart from those that the old cluster has made after the target [I11]. Its lowest bit is
+    // set, because timeline 0 stands for "no parent".
     let timeline = if options.standby { plan.landing_timeline } else { TimelineId(env.rng.next_u64() | 1) };
     if let Some(point) = &point {
         // Replayed records can need much more space than their compressed objects.
@@ -301,7 +314,7 @@ async fn build(
     {
         tracing::debug!(error = %e, "cannot remove the restore point of a failed restore");
     }
-    let (last, first) = ends?;
+    let Junction { last, first } = ends?;
     (options.progress)(RestorePhase::Finish, 1, 1);
     let finished = env.clock.monotonic();
     let missing_bytes = plan.bytes_of(|t| !restore.reused.contains(&t.id));
@@ -343,6 +356,21 @@ struct Restore<'a> {
     options: &'a RestoreOptions,
 }
 
+/// What the replay needs.
+struct Prepared {
+    /// The environment in which the engine can read the tables.
+    env: Env,
+    start: ReplayStart,
+}
+
+/// Where the restored records end, and the new timeline begins.
+struct Junction {
+    /// The last restored record.
+    last: Position,
+    /// The first record of the new timeline. A standby has no such record, so this is `last`.
+    first: Position,
+}
+
 /// Locks and prepares the working directory. Hold it until the end: two restores must not write there.
 async fn destination_for(
     repository: &Repository,
@@ -372,9 +400,8 @@ impl<'a> Restore<'a> {
         Self { repository, access, env, plan, dir, work, reused, options }
     }
 
-    /// Does everything before the replay. Returns the environment in which the engine can read the tables, and where the
-    /// replay starts. An instant restore has a restore point.
-    async fn prepare(&self, restore_point: Option<&str>, has_replay: bool) -> Result<(Env, ReplayStart)> {
+    /// Does everything before the replay. An instant restore has a restore point.
+    async fn prepare(&self, restore_point: Option<&str>, has_replay: bool) -> Result<Prepared> {
         let env = match restore_point {
             Some(point) => self.list_tables(point).await?,
             None => self.env.clone(),
@@ -385,11 +412,12 @@ impl<'a> Restore<'a> {
         if has_replay {
             start = self.resume(&env).await?.unwrap_or(start);
         }
+        // Check the space first, so that a small disk fails the restore before the long download.
         self.check_space(&start.slices).await?;
         if restore_point.is_none() {
             self.fetch_tables(&base.tables, &self.fetch_progress(base.tables.iter().copied())).await?;
         }
-        Ok((env, start))
+        Ok(Prepared { env, start })
     }
 
     /// Leaves the tables in the repository. Returns the environment in which the engine can read them.
@@ -424,7 +452,7 @@ impl<'a> Restore<'a> {
         blocking(move || fs.sync_dir(&dir).map_err(Error::not_synced(&dir))).await
     }
 
-    async fn replay_all(&self, env: Env, start: ReplayStart) -> Result<(Builder, u64)> {
+    async fn replay_all(&self, env: Env, start: ReplayStart) -> Result<Replayed<Builder>> {
         let work = self.work.clone();
         let engine = self.options.engine.clone();
         let continues = start.records > 0;
@@ -438,14 +466,8 @@ impl<'a> Restore<'a> {
         self.replay(start, create).await
     }
 
-    /// Starts the new timeline, unless this is a standby, and completes the directory. Returns the positions of the last
-    /// restored record and of the first one after it.
-    async fn finish(
-        &self,
-        store: Builder,
-        identity: Identity,
-        destination: Destination,
-    ) -> Result<(Position, Position)> {
+    /// Starts the new timeline, unless this is a standby, and completes the directory.
+    async fn finish(&self, store: Builder, identity: Identity, destination: Destination) -> Result<Junction> {
         let is_standby = self.options.standby;
         let parent = self.plan.landing_timeline;
         let epoch = self.plan.next_epoch;
@@ -459,9 +481,10 @@ impl<'a> Restore<'a> {
                 let last = store.position();
                 write_atomic(&*fs, &work, STANDBY, NEW_STANDBY)?;
                 store.finish_seed(identity)?;
-                (last, last)
+                Junction { last, first: last }
             } else {
-                store.finish(identity, parent, epoch, used)?
+                let (last, first) = store.finish(identity, parent, epoch, used)?;
+                Junction { last, first }
             };
             destination.complete(&*fs)?;
             Ok(ends)

@@ -49,15 +49,15 @@ use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::{number, text, text_option};
 use crate::window::utc;
 use planner::{Planner, ResolvedTarget};
-use recent::PlanRequest;
+use recent::{PlanAnswer, PlanRequest};
 
 pub use check::LatestRestore;
 pub use coverage::{Gap, RestoreCoverage, coverage, coverage_of, oldest_moment};
-pub use estimate::DownloadEstimate;
+pub use estimate::{DownloadEstimate, Rehearsal};
 pub(crate) use latest::is_in_latest;
 pub use latest::plan_latest;
 pub(crate) use past::check_whole;
-pub use past::last_intact;
+pub use past::{IntactState, last_intact};
 pub use reader::{ArchiveReader, PeriodStart};
 
 /// The state to restore.
@@ -189,14 +189,23 @@ pub struct RestorePlan {
     pub settings: Option<SettingsRecord>,
 }
 
+/// A note or a problem of a plan, as users see it.
+#[derive(Clone, Copy, Debug)]
+pub struct Remark<'a> {
+    /// The word before the text: `note` or `warning`.
+    pub level: &'static str,
+    /// The sentence.
+    pub text: &'a str,
+}
+
 impl RestorePlan {
-    /// Returns the notes and the problems, each after the word `note` or `warning`.
-    pub fn remarks(&self) -> impl Iterator<Item = (&'static str, &String)> {
-        let notes = self
-            .notes
-            .iter()
-            .map(|note| (if self.unchecked_end.as_ref() == Some(note) { "warning" } else { "note" }, note));
-        notes.chain(self.problems.iter().map(|problem| ("warning", problem)))
+    /// Returns the notes and the problems.
+    pub fn remarks(&self) -> impl Iterator<Item = Remark<'_>> {
+        let notes = self.notes.iter().map(|text| {
+            let level = if self.unchecked_end.as_ref() == Some(text) { "warning" } else { "note" };
+            Remark { level, text }
+        });
+        notes.chain(self.problems.iter().map(|text| Remark { level: "warning", text }))
     }
 
     /// Returns the number of bytes to download.
@@ -261,7 +270,7 @@ impl fmt::Display for RestorePlan {
         if let Some(newer) = self.newer_timeline {
             write!(f, "\n  note      timeline {newer} is newer")?;
         }
-        self.remarks().try_for_each(|(level, text)| write!(f, "\n  {level:<9} {text}"))
+        self.remarks().try_for_each(|Remark { level, text }| write!(f, "\n  {level:<9} {text}"))
     }
 }
 
@@ -290,7 +299,7 @@ pub fn plan_keys<'a>(
     timeline: Option<TimelineId>,
     prefix: Option<&'a str>,
 ) -> BoxFuture<'a, Result<RestorePlan>> {
-    Box::pin(async move { Ok(PlanRequest { target, timeline, prefix, earlier: None }.answer(repository).await?.0) })
+    Box::pin(async move { Ok(PlanRequest { target, timeline, prefix, earlier: None }.answer(repository).await?.plan) })
 }
 
 /// Plans a restore for an operator. The plan also says if the inventory or the versions in a bucket show that objects were deleted.
@@ -305,7 +314,7 @@ pub fn plan_with_versions<'a>(
 ) -> BoxFuture<'a, Result<RestorePlan>> {
     Box::pin(async move {
         let request = PlanRequest { target, timeline, prefix, earlier: None };
-        let (mut plan, planner) = match target {
+        let PlanAnswer { mut plan, planner } = match target {
             Target::Latest => request.answer_with_inventory(repository).await?,
             _ => request.answer(repository).await?,
         };

@@ -18,8 +18,8 @@ use mainstay_tasks::blocking;
 
 use super::destination::Destination;
 use super::resume::ReplayStart;
-use super::selection::BaseSelection;
-use super::{Restore, RestoreOptions, unless_stopped, with_fallback, with_pin};
+use super::selection::{BaseSelection, TableParts};
+use super::{Followed, Restore, RestoreOptions, unless_stopped, with_fallback, with_pin};
 use crate::catalog::base::table_path;
 use crate::error::{Error, Result};
 use crate::repository::Repository;
@@ -70,7 +70,7 @@ pub fn restore_keys<'a>(
     plan: &'a RestorePlan,
     dir: &'a Path,
     options: &'a RestoreOptions,
-) -> BoxFuture<'a, Result<(RestorePlan, RestoredKeys)>> {
+) -> BoxFuture<'a, Result<Followed<RestoredKeys>>> {
     restore_prefix(repository, plan, plan.prefix.as_deref().unwrap_or_default().as_bytes(), dir, options)
 }
 
@@ -81,7 +81,7 @@ pub(super) fn restore_prefix<'a>(
     prefix: &'a [u8],
     dir: &'a Path,
     options: &'a RestoreOptions,
-) -> BoxFuture<'a, Result<(RestorePlan, RestoredKeys)>> {
+) -> BoxFuture<'a, Result<Followed<RestoredKeys>>> {
     Box::pin(with_fallback(repository, plan, dir, options, move |plan| {
         Box::pin(async move {
             let build = |access, _| build(repository, access, &plan, prefix, dir, options);
@@ -117,10 +117,10 @@ async fn build(
     let engine = options.engine.clone();
     let create = move |manifest: Option<&[u8]>| {
         let excerpt = Excerpt::create(store_env, &work, &engine, manifest, &tables, &prefix)?;
-        parts.iter().try_for_each(|(table, _)| excerpt.verify(table.id.0))?;
+        parts.iter().try_for_each(|part| excerpt.verify(part.table.id.0))?;
         Ok(excerpt)
     };
-    let (excerpt, _) = restore.replay(ReplayStart::at_base(plan, manifest), create).await?;
+    let excerpt = restore.replay(ReplayStart::at_base(plan, manifest), create).await?.store;
     let bytes = read_bytes + bytes + plan.slices.iter().map(|slice| slice.bytes).sum::<u64>();
     Ok(RestoredKeys { excerpt, destination, fs: Arc::clone(&env.fs), bytes })
 }
@@ -131,7 +131,11 @@ impl Restore<'_> {
         let bytes = selection.sizes().filter(|table| !self.reused.contains(&table.id)).map(|table| table.bytes).sum();
         self.check_free(bytes, "").await?;
         let advance = self.fetch_progress(selection.sizes());
-        let parts: Vec<_> = selection.parts.iter().map(|(t, needed)| self.fetch_parts(*t, needed, &advance)).collect();
+        let parts: Vec<_> = selection
+            .parts
+            .iter()
+            .map(|TableParts { table, ranges }| self.fetch_parts(*table, ranges, &advance))
+            .collect();
         let parts = stream::iter(parts).buffer_unordered(TABLES_MAX).try_collect::<()>();
         try_join!(self.fetch_tables(&selection.whole, &advance), parts)?;
         Ok(bytes)

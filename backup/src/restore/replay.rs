@@ -10,7 +10,7 @@ use mainstay_tasks::{blocking, spawn_blocking};
 use super::resume::ReplayStart;
 use super::{Restore, RestorePhase, unless_stopped};
 use crate::catalog::LogSlice;
-use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::plural::counted;
@@ -45,14 +45,20 @@ impl ReplayTarget for Excerpt {
     }
 }
 
+/// A store that has reached the target of a plan.
+pub(super) struct Replayed<S> {
+    pub(super) store: S,
+    /// Number of replayed records, with those of an interrupted restore.
+    pub(super) records: u64,
+}
+
 impl Restore<'_> {
-    /// Replays the log objects in order, while the next ones are downloaded. `create` gets the manifest. Returns the store and the
-    /// number of replayed records.
+    /// Replays the log objects in order, while the next ones are downloaded. `create` gets the manifest.
     pub(super) async fn replay<S: ReplayTarget>(
         &self,
         start: ReplayStart,
         create: impl FnOnce(Option<&[u8]>) -> Result<S> + Send + 'static,
-    ) -> Result<(S, u64)> {
+    ) -> Result<Replayed<S>> {
         let ReplayStart { manifest, position, records, slices } = start;
         let plan = self.plan;
         let cluster = self.plan.cluster;
@@ -71,12 +77,18 @@ impl Restore<'_> {
             let mut replayer = replayed?;
             working = match next {
                 Ok(chunk) if !chunk.is_empty() => spawn_blocking(move || {
-                    chunk.iter().try_for_each(|(slice, object)| replayer.replay(slice, object)).map(|()| replayer)
+                    chunk
+                        .iter()
+                        .try_for_each(|FetchedSlice { slice, object }| replayer.replay(slice, object))
+                        .map(|()| replayer)
                 }),
                 end => {
                     let checked = end.and_then(|_| replayer.check_end(plan));
                     // After an error, dropping the store waits for its flush.
-                    return blocking(move || checked.map(|()| (replayer.store, replayer.records))).await;
+                    return blocking(move || {
+                        checked.map(|()| Replayed { store: replayer.store, records: replayer.records })
+                    })
+                    .await;
                 }
             };
         }
@@ -85,16 +97,16 @@ impl Restore<'_> {
 
 /// Returns the next objects, until their records exceed `bytes`. Returns none at the end.
 async fn next_chunk(
-    objects: &mut (impl Stream<Item = Result<(LogSlice, WalObject)>> + Unpin),
+    objects: &mut (impl Stream<Item = Result<FetchedSlice>> + Unpin),
     bytes: usize,
-) -> Result<Vec<(LogSlice, WalObject)>> {
+) -> Result<Vec<FetchedSlice>> {
     let mut chunk = Vec::new();
     let mut size = 0;
     while size <= bytes
-        && let Some((slice, object)) = objects.try_next().await?
+        && let Some(FetchedSlice { slice, object }) = objects.try_next().await?
     {
         size += object.raw.len();
-        chunk.push((slice, object));
+        chunk.push(FetchedSlice { slice, object });
     }
     Ok(chunk)
 }
@@ -156,6 +168,7 @@ impl<S: ReplayTarget> Replayer<S> {
             if record.header.epoch != slice.name.epoch {
                 return Err(Error::damaged(name, format!("record {lsn} has epoch {}", record.header.epoch)));
             }
+            // The hash of an object only shows that it is intact. The chain shows that it continues this history [I14].
             record.follows(&at).map_err(|e| Error::damaged(name, e))?;
             self.store.replay(record)?;
             self.records += 1;

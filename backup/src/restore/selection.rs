@@ -25,10 +25,23 @@ pub(crate) struct BaseSelection {
     pub(super) manifest: Option<Vec<u8>>,
     /// The tables that are downloaded whole, because most of their bytes are needed.
     pub(super) whole: Vec<TableRef>,
-    /// The tables that are needed only in part, each with its needed byte ranges.
-    pub(super) parts: Vec<(TableRef, Vec<Range<u64>>)>,
+    /// The tables that are needed only in part.
+    pub(super) parts: Vec<TableParts>,
     /// Number of bytes that were downloaded to make the selection.
     pub(super) read_bytes: u64,
+}
+
+/// The bytes of one table that are needed.
+pub(super) struct TableParts {
+    pub(super) table: TableRef,
+    pub(super) ranges: Vec<Range<u64>>,
+}
+
+/// The result of the search in one table.
+struct TableSearch {
+    parts: TableParts,
+    /// Number of bytes that the search has downloaded.
+    read_bytes: u64,
 }
 
 impl BaseSelection {
@@ -41,11 +54,11 @@ impl BaseSelection {
         let tables = base.tables.iter().filter(|table| candidates.contains(&table.id.0));
         let searches: Vec<_> = tables.map(|t| (END_BYTES, needed(access.clone(), *t, prefix.to_owned()))).collect();
         let found = Self { manifest: Some(manifest), read_bytes: base.manifest.bytes, ..Self::default() };
-        let add = |mut found: Self, (table, ranges, read_bytes): (TableRef, Vec<_>, u64)| {
-            match length(&ranges) {
+        let add = |mut found: Self, TableSearch { parts, read_bytes }| {
+            match length(&parts.ranges) {
                 0 => {}
-                bytes if bytes >= table.bytes / 4 * 3 => found.whole.push(table),
-                _ => found.parts.push((table, ranges)),
+                bytes if bytes >= parts.table.bytes / 4 * 3 => found.whole.push(parts.table),
+                _ => found.parts.push(parts),
             }
             future::ok(Self { read_bytes: found.read_bytes + read_bytes, ..found })
         };
@@ -54,7 +67,7 @@ impl BaseSelection {
 
     /// Returns each needed table with the size of what is downloaded of it.
     pub(crate) fn sizes(&self) -> impl Iterator<Item = TableRef> {
-        let parts = self.parts.iter().map(|(table, ranges)| TableRef { bytes: length(ranges), ..*table });
+        let parts = self.parts.iter().map(|TableParts { table, ranges }| TableRef { bytes: length(ranges), ..*table });
         self.whole.iter().copied().chain(parts)
     }
 }
@@ -63,8 +76,8 @@ fn length(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).sum()
 }
 
-/// Returns the table, its needed bytes, and the number of bytes that were read.
-async fn needed(access: Access, table: TableRef, prefix: Vec<u8>) -> Result<(TableRef, Vec<Range<u64>>, u64)> {
+/// Reads as much of the end of a table as shows which of its bytes are needed.
+async fn needed(access: Access, table: TableRef, prefix: Vec<u8>) -> Result<TableSearch> {
     let path = table_path(Path::new(""), table.id.0);
     let mut read: Vec<(u64, Bytes)> = Vec::new();
     let mut next = table.bytes.saturating_sub(END_BYTES)..table.bytes;
@@ -74,7 +87,10 @@ async fn needed(access: Access, table: TableRef, prefix: Vec<u8>) -> Result<(Tab
         let found = extents_for_prefix(&path, table.bytes, &known, &prefix);
         next = match found.map_err(|e| naming_table(Error::from(e), &[table]))? {
             Extents::AfterReading(range) => range,
-            Extents::Needed(ranges) => return Ok((table, ranges, read.iter().map(|(_, b)| b.len() as u64).sum())),
+            Extents::Needed(ranges) => {
+                let read_bytes = read.iter().map(|(_, b)| b.len() as u64).sum();
+                return Ok(TableSearch { parts: TableParts { table, ranges }, read_bytes });
+            }
         };
     }
 }

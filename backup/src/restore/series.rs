@@ -19,9 +19,9 @@ pub struct DeleteSummary {
     pub lsn: Lsn,
     /// The commit timestamp of the write.
     pub ts: CommitTs,
-    /// Number of single keys that the write deletes. `ends` has the first and the last of them.
+    /// Number of single keys that the write deletes.
     keys: u64,
-    ends: Option<(Vec<u8>, Vec<u8>)>,
+    ends: Option<EndKeys>,
     /// Whether the write may name keys that the reader cannot see.
     pub may_have_more: bool,
     /// Whether the write deletes a range.
@@ -30,18 +30,29 @@ pub struct DeleteSummary {
     pub in_ranges: u64,
 }
 
+/// The first and the last single key that a write deletes, in the order of its operations.
+#[derive(Clone, Debug)]
+struct EndKeys {
+    first: Vec<u8>,
+    last: Vec<u8>,
+}
+
 impl DeleteSummary {
     /// Describes a write from the single keys that it deletes, in its order.
     pub fn new<'a>(lsn: Lsn, ts: CommitTs, mut keys: impl Iterator<Item = &'a [u8]>, has_range: bool) -> Self {
-        let found = keys.next().map(|first| (first, keys.fold((1, first), |(count, _), key| (count + 1, key))));
-        let ends = found.map(|(first, (_, last))| (first.to_vec(), last.to_vec()));
-        Self { lsn, ts, keys: found.map_or(0, |(_, (count, _))| count), ends, has_range, ..Self::default() }
+        let mut summary = Self { lsn, ts, has_range, ..Self::default() };
+        if let Some(first) = keys.next() {
+            let (count, last) = keys.fold((1, first), |(count, _), key| (count + 1, key));
+            summary.keys = count;
+            summary.ends = Some(EndKeys { first: first.to_vec(), last: last.to_vec() });
+        }
+        summary
     }
 
     /// Returns the key with which the next part begins, if this can be a part that has one.
     #[must_use]
     pub fn next_part_key(&self) -> Option<&[u8]> {
-        self.ends.as_ref().filter(|_| self.keys >= PART_KEYS_MIN).map(|(_, last)| &last[..])
+        self.ends.as_ref().filter(|_| self.keys >= PART_KEYS_MIN).map(|ends| &ends.last[..])
     }
 
     /// Whether the write has removed [`MANY`] keys, or names that many.
@@ -86,7 +97,7 @@ impl DeleteSeries {
     #[must_use]
     pub fn repeats_end_of(&self, write: &DeleteSummary) -> bool {
         let ends = write.ends.as_ref().zip(self.first.ends.as_ref());
-        self.first.keys > 1 && ends.is_some_and(|((_, last), (first, _))| last == first)
+        self.first.keys > 1 && ends.is_some_and(|(older, newer)| older.last == newer.first)
     }
 
     /// Processes the next older write to the same range of keys. Returns whether it belongs to the series.

@@ -15,7 +15,7 @@ use mainstay_tasks::blocking;
 
 use crate::catalog::LogSlice;
 use crate::catalog::base::table_path;
-use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead};
 use crate::error::{Error, Result};
 use crate::evidence::speed::{RestoreSpeed, RestoreTime, SAMPLE_BYTES, SAMPLE_OBJECTS};
 use crate::repository::Repository;
@@ -44,7 +44,8 @@ fn densest(slices: &[LogSlice]) -> &[LogSlice] {
         sum = sum + slice.bytes - first.checked_sub(1).and_then(|left| slices.get(left)).map_or(0, |left| left.bytes);
         best = best.max((sum, first));
     }
-    slices.get(best.1..slices.len().min(best.1 + SAMPLE_OBJECTS)).unwrap_or_default()
+    let (_, first) = best;
+    slices.get(first..slices.len().min(first + SAMPLE_OBJECTS)).unwrap_or_default()
 }
 
 /// Takes elements until their size reaches `enough`.
@@ -159,7 +160,7 @@ async fn download(access: &Access, env: &Env, tables: &[TableRef], dir: &Path) -
 async fn replay(access: &Access, env: &Env, slices: Vec<LogSlice>, dir: &Path, engine: &Options) -> Result<()> {
     let mut objects = fetch_ahead(access.clone(), slices);
     let mut replayed: Option<Builder> = None;
-    while let Some((_, object)) = objects.try_next().await? {
+    while let Some(FetchedSlice { object, .. }) = objects.try_next().await? {
         let before = replayed.take();
         let env = env.clone();
         let dir = dir.to_owned();

@@ -11,7 +11,7 @@ use mainstay_tasks::blocking;
 use super::destination::Destination;
 use super::plan::{RestorePlan, plan_latest};
 use super::resume::ReplayStart;
-use super::{Restore, RestoreOptions, destination_for, with_fallback, with_pin};
+use super::{Followed, Prepared, Restore, RestoreOptions, destination_for, with_fallback, with_pin};
 use crate::error::Result;
 use crate::repository::Repository;
 
@@ -36,7 +36,8 @@ impl<'a> UnfinishedRestore<'a> {
         options: &'a RestoreOptions,
     ) -> Result<Self> {
         let attempt = |plan| Box::pin(async move { download(repository, &plan, dir, options).await }) as _;
-        let (plan, (store, destination)) = with_fallback(repository, plan, dir, options, attempt).await?;
+        let Followed { plan, restored: Downloaded { store, destination } } =
+            with_fallback(repository, plan, dir, options, attempt).await?;
         Ok(Self { repository, options, dir, plan, store, destination })
     }
 
@@ -50,7 +51,7 @@ impl<'a> UnfinishedRestore<'a> {
         plan.problems.extend(self.plan.problems);
         let start = ReplayStart { manifest: None, position: store.position(), records: 0, slices: plan.slices.clone() };
         let restore = Restore::new(repository, &access, &plan, dir, &destination, options);
-        let (store, _) = restore.replay(start, |_| Ok(store)).await?;
+        let store = restore.replay(start, |_| Ok(store)).await?.store;
         Ok(Self { repository, options, dir, plan, store, destination })
     }
 
@@ -75,17 +76,24 @@ impl<'a> UnfinishedRestore<'a> {
     }
 }
 
+struct Downloaded {
+    // Dropped before the lock of the directory.
+    store: Builder,
+    destination: Destination,
+}
+
 fn download<'a>(
     repository: &'a Repository,
     plan: &'a RestorePlan,
     dir: &'a Path,
     options: &'a RestoreOptions,
-) -> BoxFuture<'a, Result<(Builder, Destination)>> {
+) -> BoxFuture<'a, Result<Downloaded>> {
     Box::pin(with_pin(repository, plan, dir, options, move |access, _| async move {
         let destination = destination_for(repository, plan, dir, options).await?;
         let restore = Restore::new(repository, &access, plan, dir, &destination, options);
-        let (env, start) = restore.prepare(None, destination.has_replay).await?;
-        let (mut store, _) = restore.replay_all(env, start).await?;
-        Ok((blocking(move || store.compact().map(|()| store)).await?, destination))
+        let Prepared { env, start } = restore.prepare(None, destination.has_replay).await?;
+        let mut store = restore.replay_all(env, start).await?.store;
+        let store = blocking(move || store.compact().map(|()| store)).await?;
+        Ok(Downloaded { store, destination })
     }))
 }

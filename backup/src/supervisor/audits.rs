@@ -177,7 +177,8 @@ impl AuditScheduler {
             Err(Error::RepositoryGone(_) | Error::NewerEpoch { .. }) => {}
             Err(e) => self.status.lock().error = Some(e.to_string()),
         }
-        let (AuditStatus { error, damage, .. }, now) = (self.status(), self.repository.env().clock.monotonic());
+        let AuditStatus { error, damage, .. } = self.status();
+        let now = self.repository.env().clock.monotonic();
         let mut schedule = self.schedule.lock();
         schedule.failing_since = error.map(|_| schedule.failing_since.unwrap_or(now));
         schedule.next_look = now + scaled(SHORT_AUDIT_INTERVAL);

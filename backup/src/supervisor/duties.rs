@@ -163,7 +163,8 @@ impl<'a> DutyRunner<'a> {
     }
 
     async fn find_newer(&self) -> Option<()> {
-        let (ArchiveSource { repository, writer, .. }, known) = (&self.owner.source, self.newest()?);
+        let ArchiveSource { repository, writer, .. } = &self.owner.source;
+        let known = self.newest()?;
         let found = newest_bases(
             &repository.access().await.ok()?,
             writer.cluster,

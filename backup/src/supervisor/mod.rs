@@ -35,12 +35,12 @@ use crate::owner::log_source::RecordSource;
 use crate::repository::Repository;
 use crate::repository::wal_object::WriterId;
 use crate::timers::scaled;
-use crate::upkeep::due::BaseBackupState;
+use crate::upkeep::due::{BaseBackupState, PredictedRecovery};
 use crate::upkeep::merge::merge_regularly;
 use crate::upkeep::prune::PruneResult;
 use crate::upkeep::retention::RetentionPolicy;
 use crate::upkeep::schedule::Schedule;
-use crate::upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions};
+use crate::upload::archive::{ArchiveStatus, Archiver, ArchiverHandle, ArchiverOptions, UploadTotals};
 pub use audits::{AuditEvent, AuditListener, AuditScheduler, AuditStatus, LossTimes};
 use duties::DutyRunner;
 pub use failures::Duty;
@@ -63,8 +63,8 @@ pub trait SupervisorHost: Sync {
     /// Gets the result of each prune.
     fn pruned(&self, result: Result<PruneResult>);
 
-    /// Returns the predicted time of a recovery, as [`DueFacts::prediction`](crate::upkeep::due::DueFacts::prediction) has it.
-    fn prediction(&self) -> Option<(Duration, Duration)> {
+    /// Returns the predicted time of a recovery.
+    fn prediction(&self) -> Option<PredictedRecovery> {
         None
     }
 
@@ -100,8 +100,8 @@ impl ArchiveSource {
         fence: Option<Arc<Fence>>,
         accept_gap: Option<Position>,
     ) -> Archiver {
-        let (_, first, _) = self.log.epoch_start(self.writer.epoch).unwrap_or_default();
-        let (origin, epoch_start) = of_store::beginnings(&self.store, first).await;
+        let first = self.log.epoch_start(self.writer.epoch).unwrap_or_default().lsn;
+        let of_store::Beginnings { origin, epoch_start } = of_store::beginnings(&self.store, first).await;
         let options = ArchiverOptions { origin, epoch_start, accept_gap, fence, ..self.options.clone() };
         Archiver::new(
             self.repository.clone(),
@@ -130,6 +130,14 @@ pub struct UpkeepOptions {
     pub listener: Arc<dyn AuditListener>,
 }
 
+/// The size of a restore that the last audit has found.
+#[derive(Clone, Copy, Debug)]
+struct AuditedSize {
+    size: RestoreSize,
+    /// What the archiver had uploaded before that audit. Later uploads add to the size.
+    uploaded: UploadTotals,
+}
+
 /// Does an owner's work under one fence: archives, sends heartbeats, takes base backups, audits, merges and prunes.
 #[derive(Debug)]
 pub struct Supervisor {
@@ -140,8 +148,7 @@ pub struct Supervisor {
     archiver: Mutex<ArchiverHandle>,
     bases: watch::Sender<BaseBackupState>,
     audits: Arc<AuditScheduler>,
-    /// The size that the last audit has found, and what the archiver had uploaded before it.
-    audited_size: Mutex<Option<(RestoreSize, (u64, u64))>>,
+    audited_size: Mutex<Option<AuditedSize>>,
     /// The last archived record that this supervisor has put into the inventory.
     recorded: Mutex<Lsn>,
     /// Whether an older release had pruned when this supervisor began.
@@ -246,7 +253,11 @@ impl Supervisor {
     /// Notes the base backup that the store was just restored from. Its log continues the archive after that one.
     pub(crate) fn inherit(&self, base: BaseInfo) {
         self.bases.send_if_modified(|bases| {
-            bases.start().is_none().then(|| *bases = BaseBackupState::Inherited(base)).is_some()
+            let has_none = bases.start().is_none();
+            if has_none {
+                *bases = BaseBackupState::Inherited(base);
+            }
+            has_none
         });
     }
 
@@ -259,7 +270,7 @@ impl Supervisor {
             self.audits.run(archived).await;
             let AuditStatus { at, damage, size, .. } = self.audits.status();
             if at != before {
-                *self.audited_size.lock() = size.map(|size| (size, uploaded));
+                *self.audited_size.lock() = size.map(|size| AuditedSize { size, uploaded });
             }
             self.fence.record().audited_us = at.filter(|_| damage.is_none()).unwrap_or_default().0;
             self.record_log().await;
@@ -268,7 +279,7 @@ impl Supervisor {
 
     /// Tells the inventory where the archive ends. An entry for each upload would double the requests.
     async fn record_log(&self) {
-        let (_, objects) = self.status().uploaded;
+        let objects = self.status().uploaded.objects;
         let archived = self.archived.get();
         if objects == 0 || archived <= *self.recorded.lock() {
             return;
@@ -295,8 +306,9 @@ impl Supervisor {
     /// What a restore to the newest write has to fetch. `None` until an audit has seen a base backup of this timeline.
     #[must_use]
     pub fn size(&self) -> Option<RestoreSize> {
-        let ((size, before), (bytes, objects)) = ((*self.audited_size.lock())?, self.status().uploaded);
-        Some(size.with_log(bytes.saturating_sub(before.0), objects.saturating_sub(before.1)))
+        let AuditedSize { size, uploaded: before } = (*self.audited_size.lock())?;
+        let now = self.status().uploaded;
+        Some(size.with_log(now.bytes.saturating_sub(before.bytes), now.objects.saturating_sub(before.objects)))
     }
 
     fn now(&self) -> CommitTs {
@@ -314,6 +326,7 @@ impl Supervisor {
             let archiving = async {
                 self.archive(host, stop).await?;
                 let is_complete = self.archived.get() >= committed.get();
+                // A closed record lets the next database take over without waiting for silence, so it needs the whole log.
                 self.fence.record().is_closed = is_complete && self.upkeep.is_embedded;
                 let _ = timeout(SAVE_TIMEOUT, join(self.save(), self.record_log())).await;
                 Ok(is_complete)
@@ -360,6 +373,7 @@ impl Supervisor {
             let handle = self.archiver.lock().clone();
             match archiver.with_handle(handle).run(stop.clone()).await {
                 Ok(()) => return Ok(()),
+                // Each of these shows that another writer has continued the archive. Only a new claim can say what this one may do.
                 Err(Error::Fenced(_) | Error::NewerEpoch { .. } | Error::LogBehind { .. }) => {
                     return Err(self.fence.lose());
                 }
@@ -397,7 +411,8 @@ impl Supervisor {
         if self.bases.borrow().newest().is_some() {
             self.audit().await;
         }
-        let (ArchiveSource { store, repository, writer, .. }, fence) = (self.source.clone(), Arc::clone(&self.fence));
+        let ArchiveSource { store, repository, writer, .. } = self.source.clone();
+        let fence = Arc::clone(&self.fence);
         let is_compared = self.is_new_database();
         let made = detach(async move {
             fence.check().await?;

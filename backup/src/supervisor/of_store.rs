@@ -104,11 +104,20 @@ fn identity_written_us(store: &Store) -> u64 {
     since.map_or(u64::MAX, |t| u64::try_from(t.as_micros()).unwrap_or(u64::MAX))
 }
 
-/// Returns what [`ArchiverOptions`](crate::ArchiverOptions) need to know about the beginnings of the timeline, and of the epoch
-/// whose first record is `epoch_start`.
-pub(super) async fn beginnings(store: &Arc<Store>, epoch_start: Lsn) -> (Option<TimelineOrigin>, Option<Position>) {
+/// The fields of [`ArchiverOptions`](crate::ArchiverOptions) that say how the timeline and the epoch began.
+#[derive(Default)]
+pub(super) struct Beginnings {
+    pub(super) origin: Option<TimelineOrigin>,
+    pub(super) epoch_start: Option<Position>,
+}
+
+/// Returns the beginnings of the timeline, and of the epoch whose first record is `first`.
+pub(super) async fn beginnings(store: &Arc<Store>, first: Lsn) -> Beginnings {
     let store = Arc::clone(store);
-    let find = move || (origin(&store), store.log().position_at(epoch_start.prev()).ok().flatten());
+    let find = move || Beginnings {
+        origin: origin(&store),
+        epoch_start: store.log().position_at(first.prev()).ok().flatten(),
+    };
     spawn_blocking(find).await.unwrap_or_default()
 }
 

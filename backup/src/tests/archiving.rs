@@ -8,6 +8,7 @@ use mainstay_engine::{Lsn, TimelineId};
 
 use super::{archive_all, archiver, drain, options, primary};
 use crate::WriterId;
+use crate::catalog::LogCoverage;
 use crate::catalog::end::archived_lsn;
 use crate::error::Error;
 use crate::owner::compare::compare_log;
@@ -19,12 +20,12 @@ use crate::testing::{
     ts_of, whole_catalog,
 };
 use crate::upload::archive::{ArchiverOptions, ArchiverState, StepResult};
-use crate::window::Missing;
+use crate::window::{LsnRange, Missing};
 
 /// Asserts that the archive contains the records `1..=last`, and returns the ranges of its objects.
 async fn contiguous(store: &Arc<FaultStore>, last: u64) -> Vec<(u64, u64)> {
     let catalog = whole_catalog(store).await;
-    let (slices, missing) = catalog.archive(T1).cover(T1, Lsn(1), Lsn(last));
+    let LogCoverage { slices, missing } = catalog.archive(T1).cover(T1, Lsn(1), Lsn(last));
     assert_eq!(missing, []);
     slices.iter().map(|p| (p.from.0, p.to.0)).collect()
 }
@@ -295,7 +296,7 @@ async fn a_gap_stops_the_archiver_until_it_is_accepted() {
     let error = r.archiver.step().await.unwrap_err();
     assert!(error.to_string().contains("LSN 11-15 were never archived"), "{error}");
     let status = r.archiver.handle().status();
-    assert_eq!((status.gap, r.archived.get()), (Some((Lsn(11), Lsn(15))), Lsn(10)));
+    assert_eq!((status.gap, r.archived.get()), (Some(LsnRange { first: Lsn(11), last: Lsn(15) }), Lsn(10)));
     assert_eq!(status.state, ArchiverState::AtGap);
     // Accepting a gap up to 14 is not enough, because the log starts after 15.
     for (after, is_enough) in [(14, false), (10, false), (20, true)] {
@@ -306,14 +307,14 @@ async fn a_gap_stops_the_archiver_until_it_is_accepted() {
         if is_enough {
             drained.unwrap();
             // The status still shows the gap.
-            assert_eq!((r.archived.get(), status.gap), (Lsn(30), Some((Lsn(11), Lsn(20)))));
+            assert_eq!((r.archived.get(), status.gap), (Lsn(30), Some(LsnRange { first: Lsn(11), last: Lsn(20) })));
         } else {
             assert!(matches!(drained, Err(Error::LogGap { archived: Lsn(10), oldest: Lsn(16), .. })), "{drained:?}");
             assert_eq!((r.archived.get(), status.state), (Lsn(10), ArchiverState::AtGap));
         }
     }
     let archive = whole_catalog(&store).await.archive(T1).clone();
-    assert_eq!(archive.cover(T1, Lsn(1), Lsn(30)).1, [Missing { timeline: T1, first: Lsn(11), last: Lsn(20) }]);
+    assert_eq!(archive.cover(T1, Lsn(1), Lsn(30)).missing, [Missing { timeline: T1, first: Lsn(11), last: Lsn(20) }]);
 }
 
 #[tokio::test]
@@ -369,7 +370,7 @@ async fn a_timeline_that_starts_in_the_middle_of_a_log_is_archived_from_its_star
     let catalog = whole_catalog(&store).await;
     let doc = &catalog.timelines[&t2];
     assert_eq!((doc.parent, doc.fork_lsn, doc.cause), (T1, Lsn(9), TimelineCause::Forked));
-    assert_eq!(catalog.archive(t2).cover(t2, Lsn(1 << 32), history.end().lsn).1, []);
+    assert_eq!(catalog.archive(t2).cover(t2, Lsn(1 << 32), history.end().lsn).missing, []);
     super::opaque_base(&store, history.position(4), WRITER).await;
     let plan = crate::plan(&repository(&store), crate::Target::Latest, None).await.unwrap();
     assert_eq!((plan.timeline, plan.records), (t2, 5 + 31));

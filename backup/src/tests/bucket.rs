@@ -277,7 +277,8 @@ async fn a_restore_warns_if_it_cannot_look_for_deleted_log() {
         bucket.answer(move |request| request.target.contains("versions").then(|| Answer::refusal(status, code, "No.")));
         let plan = plan_with_versions(&repository, Target::Latest, None, None).await.unwrap();
         assert!(
-            plan.problems.is_empty() && plan.remarks().any(|(level, text)| level == "warning" && text.contains(says)),
+            plan.problems.is_empty()
+                && plan.remarks().any(|remark| remark.level == "warning" && remark.text.contains(says)),
             "{plan}"
         );
         let verified = verify(&repository, 0.0, |_, _| ()).await.unwrap();

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::far_store::{DELAY, FarStore};
 use super::{base, drain, options};
 use crate::catalog::log_transfer::fetch_ahead;
-use crate::catalog::{LogSlice, TimelineArchive};
+use crate::catalog::{LogCoverage, LogSlice, TimelineArchive};
 use crate::names::{ContentHash, ObjectName, WalName};
 use crate::repository::in_flight::{BYTES_MAX, REQUESTS_MAX, TABLES_MAX};
 use crate::repository::listing::LIST_PAGE;
@@ -72,7 +72,7 @@ async fn small_log_objects_arrive_in_order_and_as_fast_as_predicted() {
     let start = Instant::now();
     let plan = plan(&repository, Target::Latest, None).await.unwrap();
     let objects = fetch_ahead(repository.access().await.unwrap(), plan.slices.clone());
-    let fetched: Vec<_> = objects.map_ok(|(_, object)| object.header.name.last.0).try_collect().await.unwrap();
+    let fetched: Vec<_> = objects.map_ok(|fetched| fetched.object.header.name.last.0).try_collect().await.unwrap();
     assert_eq!(fetched, (2..=1001).collect::<Vec<_>>());
     assert_eq!(store.most.load(Ordering::Relaxed), REQUESTS_MAX as u64);
     let took = start.elapsed();
@@ -152,7 +152,7 @@ async fn a_long_listing_takes_few_round_trips_and_misses_nothing() {
     let list = async |to: Lsn| {
         let mut archive = TimelineArchive { epochs: [(Epoch(1), epoch_doc(T1, 1, 1))].into(), ..<_>::default() };
         archive.list(&access, T1, Lsn(1), to).await.unwrap();
-        let (slices, missing) = archive.cover(T1, Lsn(1), to);
+        let LogCoverage { slices, missing } = archive.cover(T1, Lsn(1), to);
         (slices.iter().map(|p| p.name).collect::<Vec<_>>(), missing.iter().map(|m| m.first).collect::<Vec<_>>())
     };
     let start = Instant::now();
@@ -208,7 +208,7 @@ async fn list_in_parts_and_whole(
     let epochs = (1..5).zip(starts).map(|(epoch, start)| (Epoch(epoch), epoch_doc(T1, epoch, start))).collect();
     let empty = TimelineArchive { epochs, ..<_>::default() };
     let access = store.repository().access().await.unwrap();
-    let records = |(slices, missing): (Vec<LogSlice>, Vec<crate::window::Missing>)| {
+    let records = |LogCoverage { slices, missing }| {
         let found =
             slices.into_iter().flat_map(|slice| (slice.from.0..=slice.to.0).map(move |lsn| (lsn, Some(slice.name))));
         found.chain(missing.into_iter().flat_map(|gap| (gap.first.0..=gap.last.0).map(|lsn| (lsn, None))))
@@ -287,8 +287,8 @@ async fn the_archive_carries_more_than_60_mb_a_second_and_is_read_as_fast() {
     let mut archive = TimelineArchive::load(&access, WRITER.cluster, T1, Lsn(1), &Default::default()).await.unwrap();
     archive.list(&access, T1, Lsn(1), Lsn::MAX).await.unwrap();
     let start = Instant::now();
-    let objects = fetch_ahead(access, archive.cover(T1, Lsn(1), Lsn::MAX).0);
-    let ends: Vec<_> = objects.map_ok(|(_, object)| object.header.end()).try_collect().await.unwrap();
+    let objects = fetch_ahead(access, archive.cover(T1, Lsn(1), Lsn::MAX).slices);
+    let ends: Vec<_> = objects.map_ok(|fetched| fetched.object.header.end()).try_collect().await.unwrap();
     assert_eq!(ends, [history.position(34), history.end()]);
     assert!(megabytes_per_second(66_000_000, start) > 100.0, "{:?}", start.elapsed());
 }
@@ -317,7 +317,7 @@ async fn archive_steadily(options: ArchiverOptions, is_awaited: bool) -> (u64, u
     stop.cancel();
     running.await.unwrap().unwrap();
     assert_eq!(archived.get(), Lsn(1001));
-    (handle.status().uploaded.1, lag)
+    (handle.status().uploaded.objects, lag)
 }
 
 #[tokio::test(start_paused = true)]

@@ -42,7 +42,6 @@ pub(super) struct FarStore {
     pub(super) most: Arc<AtomicU64>,
 }
 
-/// A clock that follows the paused time of the runtime.
 impl FarStore {
     /// Returns a repository that does not retry, so that no timeout goes unnoticed.
     pub(super) fn repository(&self) -> Repository {

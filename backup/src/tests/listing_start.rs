@@ -50,7 +50,7 @@ async fn a_listing_in_parts_ends_and_has_each_name_once() {
     let access = Flaw::IgnoresStart.repository(&store).stored(false).await.unwrap();
     let parts: Vec<_> = access.list_in_parts(ListingScope::Log(T1)).take(3).try_collect().await.unwrap();
     assert_eq!(parts.len(), 2);
-    let names = parts.iter().flat_map(|(listed, _)| listed).map(|listed| listed.name);
+    let names = parts.iter().flat_map(|part| &part.objects).map(|listed| listed.name);
     assert!(names.eq((1..=OBJECTS).map(log_object)));
 }
 

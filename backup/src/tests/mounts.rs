@@ -74,7 +74,7 @@ async fn what_another_machine_has_created_never_counts_as_missing() {
     }
     assert_eq!(here.size(&ObjectName::Keys(1)).await.unwrap(), None);
     there.create(&ObjectName::Keys(1), "".into()).await.unwrap();
-    let listed = here.list(ListingScope::Keys).await.map(|(listed, _)| !listed.is_empty());
+    let listed = here.list_objects(ListingScope::Keys).await.map(|listed| !listed.is_empty());
     for found in [listed, here.size(&ObjectName::Keys(1)).await.map(|size| size.is_some())] {
         assert!(
             found.as_ref().map_or_else(|e| e.to_string().contains("lookupcache"), |is_found| *is_found),

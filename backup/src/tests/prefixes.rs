@@ -80,7 +80,8 @@ async fn restore(store: &Arc<FaultStore>, target: Target<'_>, prefix: &str, dir:
     let repository = repository(store);
     let plan = plan_keys(&repository, target, None, Some(prefix)).await.unwrap();
     let options = RestoreOptions { engine: Options::tiny(), ..RestoreOptions::default() };
-    restore_keys(&repository, &plan, dir, &options).await.unwrap()
+    let followed = restore_keys(&repository, &plan, dir, &options).await.unwrap();
+    (followed.plan, followed.restored)
 }
 
 #[tokio::test]

@@ -116,7 +116,7 @@ async fn the_log_proves_the_time_after_the_last_record_except_around_a_late_uplo
         let mut proved = repository.prove_from_log(&known, 0, u64::MAX).await.unwrap();
         assert!(proved.exposure.iter().all(|interval| interval.is_upper_bound && interval.worst_ms <= Some(10_000)));
         proved.extend(known);
-        let gaps: Vec<_> = proved.gaps(0, u64::MAX)[0].iter().map(|(from, to)| (from / S, to / S)).collect();
+        let gaps: Vec<_> = proved.gaps(0, u64::MAX)[0].iter().map(|gap| (gap.from_us / S, gap.to_us / S)).collect();
         assert_eq!(gaps, [unproved, (seconds + 1, u64::MAX / S)]);
     }
 }

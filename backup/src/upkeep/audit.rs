@@ -22,7 +22,7 @@ use crate::catalog::history::{bases, history};
 use crate::catalog::log_transfer::{fetch_header, upload};
 use crate::catalog::owners::BaseRef;
 use crate::catalog::timeline::{ensure_epoch, record_gap};
-use crate::catalog::{Catalog, LogSlice, PARALLEL_READS, split_object_error};
+use crate::catalog::{Catalog, LogCoverage, LogSlice, PARALLEL_READS, split_object_error};
 use crate::error::{Error, Result};
 use crate::evidence::speed::RestoreSize;
 use crate::names::ObjectName;
@@ -34,7 +34,7 @@ use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::WriterId;
 use crate::restore::plan::LatestRestore;
 use crate::upload::archive::object::read_object;
-use crate::window::{Missing, utc};
+use crate::window::{DatedLsn, Missing, utc};
 use documents::RawDocuments;
 
 /// Number of log objects that are chosen at random, to find out whether they can be read.
@@ -63,6 +63,19 @@ impl RepositoryDamage {
     fn of_base(what: String) -> Self {
         Self { what, restorable: None, needs_base: true }
     }
+
+    /// Describes a log that can be restored only up to a record.
+    fn of_log(what: &str, DatedLsn { lsn, ts }: DatedLsn) -> Self {
+        let what = format!("{what}, so nothing after {} (LSN {lsn}) can be restored", utc(ts));
+        Self { what, restorable: Some((lsn, ts)), needs_base: true }
+    }
+}
+
+/// The place from which the log cannot be replayed.
+struct LogBreak {
+    first: Lsn,
+    /// What is wrong there. Written for users.
+    what: String,
 }
 
 /// The result of [`Auditor::run`].
@@ -203,7 +216,7 @@ impl Auditor {
         self.accept_gaps(&access, base.at.lsn).await?;
         let from = base.at.lsn.next();
         catalog.list_log(&access, timeline, from, archived).await?;
-        let (mut slices, missing) = catalog.archive(timeline).cover(timeline, from, archived);
+        let LogCoverage { mut slices, missing } = catalog.archive(timeline).cover(timeline, from, archived);
         let of_base = RestoreSize::of_base(&BaseInfo::from(&base));
         *size = Some(slices.iter().fold(of_base, |size, slice| size.with_log(slice.bytes, 1)));
         let mut lost = Vec::new();
@@ -221,9 +234,10 @@ impl Auditor {
         if let Some(damage) = self.check_tables(&access, &base).await? {
             return Ok(Some(damage));
         }
-        let hole = lost.first().map(|m| (m.first, format!("it has lost LSN {}-{}", m.first, m.last)));
-        slices.retain(|p| hole.as_ref().is_none_or(|(first, _)| p.to < *first));
-        let Some((first, what)) = self.check_log(&access, &slices).await?.or(hole) else { return Ok(None) };
+        let hole =
+            lost.first().map(|m| LogBreak { first: m.first, what: format!("it has lost LSN {}-{}", m.first, m.last) });
+        slices.retain(|p| hole.as_ref().is_none_or(|hole| p.to < hole.first));
+        let Some(LogBreak { first, what }) = self.check_log(&access, &slices).await?.or(hole) else { return Ok(None) };
         // The object before may be unreadable, too. Only the base backup is known to be good then.
         let before = slices.iter().rfind(|p| p.to < first && p.to == p.name.last);
         let end = match before {
@@ -231,8 +245,7 @@ impl Auditor {
             None => None,
         };
         let Position { lsn, ts, .. } = end.unwrap_or(base.at.into());
-        let what = format!("{what}, so nothing after {} (LSN {lsn}) can be restored", utc(ts));
-        Ok(Some(RepositoryDamage { what, restorable: Some((lsn, ts)), needs_base: true }))
+        Ok(Some(RepositoryDamage::of_log(&what, DatedLsn { lsn, ts })))
     }
 
     /// Checks a restore from the base backup of an earlier timeline. After an instant restore, this timeline may have none for hours.
@@ -241,14 +254,11 @@ impl Auditor {
             let restore = LatestRestore::plan(&self.repository, Some(self.writer.timeline)).await?;
             self.has_inherited |= restore.plan.landing_lsn >= archived;
             restore.check().await?;
-            Ok((restore.plan.landing_lsn, restore.plan.landing_ts))
+            Ok(DatedLsn { lsn: restore.plan.landing_lsn, ts: restore.plan.landing_ts })
         };
         let damage = match checked.await {
-            Ok((lsn, _)) if lsn >= archived => return Ok(None),
-            Ok((lsn, ts)) => {
-                let what = format!("it has lost log, so nothing after {} (LSN {lsn}) can be restored", utc(ts));
-                RepositoryDamage { what, restorable: Some((lsn, ts)), needs_base: true }
-            }
+            Ok(end) if end.lsn >= archived => return Ok(None),
+            Ok(end) => RepositoryDamage::of_log("it has lost log", end),
             Err(e @ Error::Store { .. }) if !e.is_unusable() => return Err(e),
             Err(e) => RepositoryDamage::of_base(format!("the newest write cannot be restored: {e}")),
         };
@@ -311,8 +321,8 @@ impl Auditor {
         Ok(Some(RepositoryDamage::of_base(what)))
     }
 
-    /// Checks some log objects. Returns the first record of one that is unusable, and why it is.
-    async fn check_log(&self, access: &Access, slices: &[LogSlice]) -> Result<Option<(Lsn, String)>> {
+    /// Checks some log objects. Returns the first of them that is unusable.
+    async fn check_log(&self, access: &Access, slices: &[LogSlice]) -> Result<Option<LogBreak>> {
         let is_suspect = |p: &LogSlice| self.reports.names(ObjectName::Wal(p.name));
         // Lifecycle rules choose by age and by size.
         let likely =
@@ -326,7 +336,7 @@ impl Auditor {
         for slice in chosen {
             let name = ObjectName::Wal(slice.name);
             if let Some(problem) = problem_of(access, &self.reports, name, slice.bytes).await? {
-                return Ok(Some((slice.from, format!("{name} {problem}"))));
+                return Ok(Some(LogBreak { first: slice.from, what: format!("{name} {problem}") }));
             }
         }
         Ok(None)

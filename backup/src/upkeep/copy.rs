@@ -40,7 +40,7 @@ use crate::restore::plan::{Target, check_whole, plan};
 use crate::upkeep::audit::Auditor;
 use crate::upkeep::verify::AcceptedGap;
 use crate::window::Missing;
-use catalogs::{bases_of, load_copy, load_source};
+use catalogs::{CopyEnd, bases_of, load_copy, load_source};
 use losses::SourceState;
 
 /// Which part of a repository to copy.
@@ -179,7 +179,7 @@ impl Copier {
             let target = to.access().await?;
             check_distinct(from, to).await?;
             let known_at = Mutex::new(to.env().clock.monotonic());
-            let (copy, last) = load_copy(to).await?;
+            let CopyEnd { catalog: copy, last_base: last } = load_copy(to).await?;
             let catalog = match last {
                 _ if catalog.unread.is_none() => catalog,
                 Some(last) => load_source(from, &documents, chosen, last.at.lsn).await?,
@@ -249,19 +249,20 @@ impl Copier {
         let mut all = copy.beginnings();
         let now = all.iter().map(|b| b.written_us).max().unwrap_or_default();
         for b in source.beginnings().into_iter().filter(|b| !held.contains(&b.timeline)) {
-            let place = in_source.iter().position(|(_, timeline)| *timeline == b.timeline).unwrap_or_default();
+            let place = in_source.iter().position(|one| one.timeline == b.timeline).unwrap_or_default();
             all.push(TimelineBeginning { written_us: now + 1 + place as u64, ..b });
         }
         let ranked = rank(all);
-        let own = ranked.iter().find(|(_, timeline)| *timeline == chosen).map(|(rank, _)| *rank);
-        let newest = ranked.iter().rfind(|(_, timeline)| held.contains(timeline));
-        if let Some((_, newer)) = newest.filter(|(rank, _)| Some(*rank) > own) {
+        let own = ranked.iter().find(|one| one.timeline == chosen).map(|one| one.rank);
+        let newest = ranked.iter().rfind(|one| held.contains(&one.timeline));
+        if let Some(newer) = newest.filter(|one| Some(one.rank) > own).map(|one| one.timeline) {
             let what = format!("it has timeline {newer}, which is newer than timeline {chosen}");
             return Err(Error::NoCopy { url: self.to.url().to_owned(), what });
         }
-        let between =
-            ranked.iter().filter(|older| Some(older.0) < own && newest.is_none_or(|n| n == *older || n.0 < older.0));
-        Ok(between.filter_map(|(_, timeline)| source.timelines.get(timeline)).collect())
+        let between = ranked
+            .iter()
+            .filter(|older| Some(older.rank) < own && newest.is_none_or(|n| n == *older || n.rank < older.rank));
+        Ok(between.filter_map(|one| source.timelines.get(&one.timeline)).collect())
     }
 
     /// Returns the newest timeline that is copied.
@@ -356,7 +357,7 @@ impl Copier {
         if now < *self.known_at.lock() + TIMELINES_INTERVAL {
             return Ok(());
         }
-        for listed in self.target.list(ListingScope::Timelines).await?.0 {
+        for listed in self.target.list_objects(ListingScope::Timelines).await? {
             if let ObjectName::Timeline(other) = listed.name
                 && !self.known.contains(&other)
             {
@@ -404,7 +405,7 @@ impl Copier {
         if log.is_none() && self.scope != CopyScope::Latest && is_first && doc.start_lsn == Lsn(1) {
             let mut archive = self.source_epochs(timeline, Lsn(1)).await?;
             archive.list(&self.source, timeline, Lsn(1), base.at.lsn).await?;
-            if archive.cover(timeline, Lsn(1), base.at.lsn).1.is_empty() {
+            if archive.cover(timeline, Lsn(1), base.at.lsn).missing.is_empty() {
                 self.progress.update(timeline, |progress, _| progress.log = Some(Position::default()));
             }
         }
@@ -431,7 +432,7 @@ impl Copier {
     async fn check_source_has(&self, source: &Catalog, timeline: TimelineId, last: Position) -> Result<()> {
         let mut archive = self.source_epochs(timeline, last.lsn).await?;
         archive.list_ahead(&self.source, timeline, last.lsn..=Lsn::MAX, LIST_PAGE).await?;
-        let is_same = match archive.cover(timeline, last.lsn, last.lsn).0.first() {
+        let is_same = match archive.cover(timeline, last.lsn, last.lsn).slices.first() {
             Some(slice) => split_object_error(fetch_end(&self.source, source.repo.cluster, slice).await)?
                 .map_or(true, |end| end == last),
             None => {
@@ -467,7 +468,7 @@ impl Copier {
         }
         let before = self.progress.of(timeline).log.map(|log| log.lsn);
         // If the copy has any log of the parent, readers expect all of this timeline.
-        let has_parent = before.is_none() && self.target.list_logs().await?.0.contains(&doc.parent);
+        let has_parent = before.is_none() && self.target.list_logs().await?.timelines.contains(&doc.parent);
         let before = before.or(has_parent.then(|| doc.start_lsn.prev()));
         if let Some(first) = before.map(Lsn::next).filter(|first| *first <= base.at.lsn) {
             let gap = Missing { timeline, first, last: base.at.lsn };

@@ -107,17 +107,27 @@ pub struct DueFacts {
     pub is_damaged: bool,
     /// The current time in microseconds since the Unix epoch.
     pub now_us: u64,
-    /// The predicted time of a recovery: the part that a new base backup would leave, and the part that is due to the log.
-    pub prediction: Option<(Duration, Duration)>,
+    /// The predicted time of a recovery.
+    pub prediction: Option<PredictedRecovery>,
     /// The objective `recovery.rto`, if it is set.
     pub rto: Option<Duration>,
+}
+
+/// The predicted time of a recovery, in two parts.
+#[derive(Clone, Copy, Debug)]
+pub struct PredictedRecovery {
+    /// The part that a new base backup would leave.
+    pub of_base: Duration,
+    /// The part that is due to the log.
+    pub of_log: Duration,
 }
 
 impl DueFacts {
     /// Whether the log takes more than half of the time that the objective leaves for it. A new base backup does not help
     /// if the rest takes too long.
     fn is_log_long(&self) -> bool {
-        let (Some((of_base, of_log)), Some(rto)) = (self.prediction, self.rto) else { return false };
+        let Some(PredictedRecovery { of_base, of_log }) = self.prediction else { return false };
+        let Some(rto) = self.rto else { return false };
         rto > of_base && of_log > (rto - of_base) / 2
     }
 }
@@ -189,7 +199,8 @@ mod tests {
         assert_eq!(due(&schedule, &DueFacts { is_damaged: true, ..facts(&newest, 49, 1) }), Some(DueReason::Damage));
         // The log may take half of the time that the download leaves. A new base backup does not shorten the download.
         for (download, replay, why) in [(60, 20, None), (60, 21, Some(DueReason::RecoveryTime)), (100, 500, None)] {
-            let prediction = Some((Duration::from_secs(download), Duration::from_secs(replay)));
+            let prediction =
+                Some(PredictedRecovery { of_base: Duration::from_secs(download), of_log: Duration::from_secs(replay) });
             assert_eq!(due(&schedule, &DueFacts { prediction, ..facts(&newest, 49, 2) }), why);
             assert_eq!(due(&schedule, &DueFacts { prediction, ..facts(&newest, 49, 1) }), None);
         }

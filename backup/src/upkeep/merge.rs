@@ -67,8 +67,16 @@ pub struct Merger {
     documents: DocumentCache,
     /// Earlier mergers have finished the log before this record, as far as is known. `None` until the first run.
     start: Option<Lsn>,
-    /// Where to start in each epoch. Nothing changes before these records.
-    from: BTreeMap<Epoch, Lsn>,
+    progress: BTreeMap<Epoch, EpochProgress>,
+}
+
+/// Where the next run starts in an epoch.
+#[derive(Clone, Copy, Debug)]
+enum EpochProgress {
+    /// Nothing changes before this record.
+    From(Lsn),
+    /// The epoch has ended, and nothing is left to do in it.
+    Finished,
 }
 
 /// An object that contains others.
@@ -105,16 +113,17 @@ impl Work {
         access: &Access,
         epochs: &TimelineArchive,
         writer: &WriterId,
-        (epoch, from): (&EpochDoc, Lsn),
+        epoch: &EpochDoc,
+        from: Lsn,
         now: CommitTs,
     ) -> Result<Self> {
         let max = if epoch.has_sorted_log() && !access.is_local() { LISTED } else { LISTED_AT_ONCE };
-        let (listed, _) = access.list_first_log(epoch, from..=Lsn::MAX, max).await?;
+        let listed = access.list_first_log(epoch, from..=Lsn::MAX, max).await?.objects;
         let written: BTreeMap<WalName, u64> =
-            listed.iter().filter_map(|l| Some((wal_object(l)?.0, l.written_us))).collect();
+            listed.iter().filter_map(|l| Some((wal_object(l)?.name, l.written_us))).collect();
         let objects = listed.iter().filter_map(wal_object).collect();
         let archive = TimelineArchive { epochs: epochs.epochs.clone(), objects, ..TimelineArchive::default() };
-        let (mut slices, _) = archive.cover(writer.timeline, from, Lsn::MAX);
+        let mut slices = archive.cover(writer.timeline, from, Lsn::MAX).slices;
         // The last objects may be contained in one that was not listed.
         let mut ends: Vec<Lsn> = written.keys().map(|name| name.last).collect();
         ends.sort_unstable();
@@ -130,7 +139,7 @@ impl Work {
         if let Some(end) = end {
             let after = slices.last().map_or(end, |p| p.to.next());
             part.next = Some(row_start.unwrap_or(after).max(from.next()));
-        } else if archive.epoch_end(epoch.epoch) < Lsn::MAX {
+        } else if archive.has_ended(epoch.epoch) {
             part.groups.push(last_row);
         } else {
             // More objects will follow.
@@ -208,7 +217,7 @@ impl Merger {
     /// Creates a merger for the timeline of `writer`.
     #[must_use]
     pub fn new(repository: Repository, writer: WriterId) -> Self {
-        Self { repository, writer, documents: DocumentCache::default(), start: None, from: BTreeMap::new() }
+        Self { repository, writer, documents: DocumentCache::default(), start: None, progress: BTreeMap::new() }
     }
 
     /// Merges what can be merged now, and deletes what was merged a day ago. A call looks at the last few days. If
@@ -227,7 +236,7 @@ impl Merger {
         let mut merged = MergeStats::default();
         if self.run_from(&access, start, &mut merged).await? && start > Lsn::ZERO {
             self.start = Some(Lsn::ZERO);
-            self.from = BTreeMap::new();
+            self.progress.clear();
             self.run_from(&access, Lsn::ZERO, &mut merged).await?;
         }
         Ok(merged)
@@ -240,7 +249,7 @@ impl Merger {
             ObjectName::Base(id) => CommitTs(id.timestamp_ms().saturating_mul(1000)),
             _ => CommitTs(0),
         };
-        let (mut listed, _) = access.list(ListingScope::Bases).await?;
+        let mut listed = access.list_objects(ListingScope::Bases).await?;
         listed.retain(|l| age(self.repository.env().clock.wall(), time(l).0) > scaled(COPIES_STAY));
         let running = listed.last().map(time).unwrap_or_default();
         listed.retain(|l| age(running, time(l).0) > scaled(OVERDUE));
@@ -254,15 +263,15 @@ impl Merger {
         let epochs = TimelineArchive::load(access, cluster, timeline, start, &self.documents).await?;
         let mut was_overdue = false;
         for (&epoch, doc) in &epochs.epochs {
-            let mut from = self.from.get(&epoch).copied().unwrap_or(doc.start_lsn.max(start));
-            // Nothing is left to do in this epoch.
-            if from == Lsn::MAX {
-                continue;
-            }
+            let mut from = match self.progress.get(&epoch) {
+                Some(EpochProgress::Finished) => continue,
+                Some(EpochProgress::From(lsn)) => *lsn,
+                None => doc.start_lsn.max(start),
+            };
             let mut unfinished = None;
             loop {
                 let now = self.repository.env().clock.wall();
-                let part = Work::list(access, &epochs, &self.writer, (doc, from), now).await?;
+                let part = Work::list(access, &epochs, &self.writer, doc, from, now).await?;
                 let created = self.merge(access, part.groups).await?;
                 let deleted = self.delete_copies(access, part.merged).await?;
                 merged.created += created;
@@ -276,8 +285,8 @@ impl Merger {
                     None => break,
                 }
             }
-            let done = if epochs.epoch_end(epoch) < Lsn::MAX { Lsn::MAX } else { from };
-            self.from.insert(epoch, unfinished.unwrap_or(done));
+            let done = if epochs.has_ended(epoch) { EpochProgress::Finished } else { EpochProgress::From(from) };
+            self.progress.insert(epoch, unfinished.map_or(done, EpochProgress::From));
         }
         Ok(was_overdue)
     }

@@ -168,7 +168,7 @@ pub fn prune_until<'a>(
 
 /// Returns when the store received the last base backup. That is a lower bound for its time, if it accepts no object at all.
 async fn last_backup_time(repository: &Repository) -> Result<CommitTs> {
-    let (bases, _) = repository.access().await?.list(ListingScope::Bases).await?;
+    let bases = repository.access().await?.list_objects(ListingScope::Bases).await?;
     Ok(CommitTs(bases.iter().map(|l| l.written_us).max().unwrap_or(0)))
 }
 
@@ -213,7 +213,7 @@ struct Sweep<'a> {
 impl<'a> Sweep<'a> {
     async fn new(repository: &'a Repository, mode: Mode<'a>, store_time: CommitTs) -> Result<Self> {
         let access = repository.access().await?;
-        let (logs, _) = access.list_logs().await?;
+        let logs = access.list_logs().await?.timelines;
         let catalog = Catalog::load_outline(repository, &logs).await?;
         if !catalog.problems.is_empty() {
             return Err(Error::Unreadable(catalog.problems.join("; ")));
@@ -247,7 +247,8 @@ impl<'a> Sweep<'a> {
         let mut needed = HashSet::new();
         self.add_needed(|base| kept.bases.contains_key(&base.id), &mut needed).await?;
         if !self.delete(&old.collect::<Vec<_>>()).await? {
-            let left: BTreeSet<_> = self.access.list(ListingScope::Bases).await?.0.iter().map(|l| l.name).collect();
+            let left: BTreeSet<_> =
+                self.access.list_objects(ListingScope::Bases).await?.iter().map(|l| l.name).collect();
             let is_left = |base: &BaseSummary| left.contains(&ObjectName::Base(base.id));
             self.add_needed(|base| !kept.bases.contains_key(&base.id) && is_left(base), &mut needed).await?;
         }
@@ -305,7 +306,7 @@ impl<'a> Sweep<'a> {
         let Some(epoch) = self.catalog.archive(timeline).epochs.values().next_back() else { return Ok(None) };
         let from = self.catalog.bases_on(timeline).map(|base| base.at.lsn).fold(epoch.start_lsn, Lsn::max);
         let has_recent = |listed: &[ListedObject]| listed.iter().any(|l| l.written_us >= since.0);
-        Ok(has_recent(&self.access.list_log(epoch, from, has_recent).await?.0).then_some(timeline))
+        Ok(has_recent(&self.access.list_log(epoch, from, has_recent).await?.objects).then_some(timeline))
     }
 
     /// Returns the timelines in the history of the owner whose parents have no document after the fork.

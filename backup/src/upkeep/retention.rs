@@ -69,7 +69,26 @@ impl Period {
 pub struct RetentionPolicy {
     text: String,
     any_moment: Duration,
-    rules: Vec<(u32, Period, &'static str)>,
+    rules: Vec<PeriodRule>,
+}
+
+/// A term such as `30 daily`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct PeriodRule {
+    /// Number of periods whose last base backup stays.
+    number: u32,
+    period: Period,
+    /// The word for the period.
+    name: &'static str,
+}
+
+impl PeriodRule {
+    fn parse(term: &str) -> Option<Self> {
+        let (number, word) = term.split_once(' ')?;
+        let (name, period) = Period::ALL.into_iter().find(|(name, _)| *name == word.trim())?;
+        let number = number.parse().ok().filter(|n| *n > 0)?;
+        Some(Self { number, period, name })
+    }
 }
 
 impl fmt::Display for RetentionPolicy {
@@ -91,11 +110,7 @@ impl FromStr for RetentionPolicy {
         let mut terms: Vec<_> = text.trim().split(',').map(str::to_owned).collect();
         for term in &mut terms {
             let part = term.trim();
-            let rule = part.split_once(' ').and_then(|(number, word)| {
-                let (name, period) = Period::ALL.into_iter().find(|(name, _)| *name == word.trim())?;
-                Some((number.parse().ok().filter(|n| *n > 0)?, period, name))
-            });
-            if let Some(rule) = rule {
+            if let Some(rule) = PeriodRule::parse(part) {
                 policy.rules.push(rule);
                 continue;
             }
@@ -196,7 +211,7 @@ pub(crate) fn decide(
         let first_epoch = history.first().and_then(|range| catalog.archive(range.timeline).epochs.values().next());
         let is_whole = oldest.is_none() && first_epoch.is_some_and(|epoch| epoch.start_lsn == Lsn(1));
         kept.log(&history, recent.first().filter(|_| !is_whole).map_or(Lsn::ZERO, |b| b.at.lsn));
-        for (number, period, name) in &policy.rules {
+        for PeriodRule { number, period, name } in &policy.rules {
             let mut periods = BTreeSet::new();
             for base in bases.iter().rev() {
                 let is_new = periods.insert(period.of(base.at.ts));

@@ -10,6 +10,7 @@ mod latest;
 mod losses;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -27,7 +28,7 @@ use crate::error::{Error, Result};
 use crate::names::{ContentHash, ListingScope, ObjectName, UnknownNames};
 use crate::repository::access::Access;
 use crate::repository::documents::{BaseDoc, BaseSummary, Document, EpochDoc, GapDoc, TimelineDoc};
-use crate::repository::listing::ListedObject;
+use crate::repository::listing::{ListedObject, Listing, LogDirectories};
 use crate::repository::pin::has_unfinished_prune;
 use crate::repository::spelling::{number, text};
 use crate::repository::wal_object::is_possible_size;
@@ -137,7 +138,7 @@ pub async fn verify(
         Err(Error::Damaged { object, what }) => return Ok(VerifyResult::of_damage(object, &what)),
         access => access?,
     };
-    let (timelines, _) = access.list(ListingScope::Timelines).await?;
+    let timelines = access.list_objects(ListingScope::Timelines).await?;
     let mut verifier = Verifier::new(repository, access, share);
     match repository.verify_owner(None).await {
         Ok(repo) => verifier.cluster = repo.cluster,
@@ -179,7 +180,7 @@ pub async fn missing_end(repository: &Repository, timeline: TimelineId, archived
     };
     let is_accepted =
         |l: &ListedObject| matches!(l.name, ObjectName::Gap(t, _, last) if t == timeline && last >= archived);
-    if first > archived || access.list(ListingScope::Gaps).await?.0.iter().any(is_accepted) {
+    if first > archived || access.list_objects(ListingScope::Gaps).await?.iter().any(is_accepted) {
         return Ok(None);
     }
     let problem = format!("lacks its end: the cluster has archived LSN {first}-{archived}, which cannot be restored");
@@ -213,6 +214,15 @@ struct Names {
     bases: Vec<BaseSummary>,
     /// The last record of each timeline that has a log object in the sample.
     sampled_logs: BTreeMap<TimelineId, Lsn>,
+}
+
+/// The records of a timeline that the repository must have.
+#[derive(Clone, Copy)]
+struct NeededLog {
+    /// The start of the timeline, if that is known to be needed.
+    first: Option<Lsn>,
+    /// The record after which an epoch or another timeline continues.
+    last: Lsn,
 }
 
 struct Verifier {
@@ -363,8 +373,8 @@ impl Verifier {
             let start = origin.filter(|d| logs.get(&d.parent).is_some_and(|log| log.last_named().is_some()));
             let fork = forks.max();
             let begun = archive.epochs.values().map(|f| f.start_lsn.prev()).max().unwrap_or_default();
-            let end = begun.min(end_at_takeover(owner.as_ref(), *timeline, fork)).max(fork.unwrap_or_default());
-            let needed = (start.map(|d| d.start_lsn), end);
+            let end = end_at_takeover(owner.as_ref(), *timeline, fork).map_or(begun, |end| end.min(begun));
+            let needed = NeededLog { first: start.map(|d| d.start_lsn), last: end.max(fork.unwrap_or_default()) };
             // Until a prune has ended, the log may start anywhere.
             let bases = if is_pruning { &[][..] } else { &bases };
             for gap in self.find_gaps(*timeline, archive, log, bases, needed) {
@@ -380,7 +390,7 @@ impl Verifier {
         let mut log = LogRanges::default();
         let mut parts = access.list_in_parts(ListingScope::Log(timeline));
         while !log.is_full()
-            && let Some((listed, unknown)) = parts.try_next().await?
+            && let Some(Listing { objects: listed, unknown }) = parts.try_next().await?
         {
             self.report_unknown(&unknown);
             self.count_log(&listed);
@@ -402,7 +412,7 @@ impl Verifier {
     /// Returns the timelines that have log objects and no document, and reports unknown names beside them. An empty directory is no
     /// evidence: it may be older or newer than the repository.
     async fn undocumented_logs(&mut self, documents: &BTreeMap<TimelineId, TimelineDoc>) -> Result<Vec<TimelineId>> {
-        let (logs, unknown) = self.access.list_logs().await?;
+        let LogDirectories { timelines: logs, unknown } = self.access.list_logs().await?;
         let mut found = Vec::new();
         for timeline in logs.into_iter().filter(|timeline| !documents.contains_key(timeline)) {
             found.extend(self.access.has_objects(&ListingScope::Log(timeline).path()).await?.then_some(timeline));
@@ -445,9 +455,9 @@ impl Verifier {
         let sample = self.sample.clone();
         let mut before = None;
         let mut parts = access.list_in_parts(ListingScope::Log(timeline));
-        while let Some((listed, _)) = parts.try_next().await? {
-            let objects = listed.iter().filter(|l| sample.contains(&l.name)).filter_map(wal_object);
-            self.read_log(objects.filter(|(name, _)| name.last <= last).collect(), &mut before, progress).await?;
+        while let Some(part) = parts.try_next().await? {
+            let objects = part.objects.iter().filter(|l| sample.contains(&l.name)).filter_map(wal_object);
+            self.read_log(objects.filter(|object| object.name.last <= last).collect(), &mut before, progress).await?;
         }
         Ok(())
     }
@@ -475,9 +485,9 @@ impl Verifier {
     }
 
     async fn list(&mut self, what: ListingScope) -> Result<Vec<ListedObject>> {
-        let (listed, unknown) = self.access.list(what).await?;
-        self.report_unknown(&unknown);
-        Ok(listed)
+        let listing = self.access.list_with_unknown(what).await?;
+        self.report_unknown(&listing.unknown);
+        Ok(listing.objects)
     }
 
     /// Returns the documents of a group. `owner` returns the cluster and the name that belong to a document.
@@ -534,15 +544,14 @@ impl Verifier {
         Ok(None)
     }
 
-    /// Reports missing documents of epochs, and returns the gaps in the log. `needed` is a range that must be there: it begins at the
-    /// start of the timeline, if that is known to be needed, and ends where an epoch or another timeline continues.
+    /// Reports missing documents of epochs, and returns the gaps in the log.
     fn find_gaps(
         &mut self,
         timeline: TimelineId,
         archive: &TimelineArchive,
         log: &LogRanges,
         bases: &[BaseSummary],
-        needed: (Option<Lsn>, Lsn),
+        needed: NeededLog,
     ) -> Vec<Missing> {
         let undocumented: Vec<_> = log.epochs().filter(|e| !archive.epochs.contains_key(e)).collect();
         for epoch in &undocumented {
@@ -555,18 +564,19 @@ impl Verifier {
             ));
             return Vec::new();
         }
-        let missing = |(first, last)| Missing { timeline, first, last };
+        let missing = |gap: RangeInclusive<Lsn>| Missing { timeline, first: *gap.start(), last: *gap.end() };
         let recorded = self.inventory.log_of(timeline);
-        let Some((first, last)) = log.ends() else {
-            return recorded.map(|all| missing((all.first, all.last))).into_iter().collect();
+        let (Some(first), Some(last)) = (log.first_slice(), log.last_record()) else {
+            return recorded.map(|all| missing(all.first..=all.last)).into_iter().collect();
         };
-        let end = if log.is_full() { last } else { last.max(needed.1).max(recorded.map_or(last, |range| range.last)) };
+        let end =
+            if log.is_full() { last } else { last.max(needed.last).max(recorded.map_or(last, |range| range.last)) };
         // The log before a base backup may have been deleted. Then the archive starts with the object that continues a
         // base backup.
         let mut before: Vec<Lsn> = bases.iter().filter(|b| b.timeline == timeline).map(|b| b.at.lsn).collect();
         before.sort_unstable();
         let continues_base = before.iter().any(|b| b.next() >= first.from && *b <= first.to);
-        let start = match (needed.0, before.iter().rfind(|b| **b < first.from)) {
+        let start = match (needed.first, before.iter().rfind(|b| **b < first.from)) {
             (Some(start), _) => start,
             (None, Some(base)) if !continues_base => base.next(),
             _ => first.from,
@@ -575,14 +585,13 @@ impl Verifier {
     }
 }
 
-/// Returns up to where a timeline must be archived if it was taken over, and otherwise `Lsn::MAX`. Its last writer may have been fenced
+/// Returns up to where a timeline must be archived if it was taken over. Its last writer may have been fenced
 /// after it had begun an epoch, and before it had uploaded the records before that. `fork` is where the last of its children began.
-fn end_at_takeover(owner: Option<&OwnerDoc>, timeline: TimelineId, fork: Option<Lsn>) -> Lsn {
-    let Some(owner) = owner.filter(|owner| owner.fence.timeline != timeline) else { return Lsn::MAX };
+fn end_at_takeover(owner: Option<&OwnerDoc>, timeline: TimelineId, fork: Option<Lsn>) -> Option<Lsn> {
+    let owner = owner.filter(|owner| owner.fence.timeline != timeline)?;
     match owner.earlier.iter().find(|earlier| earlier.timeline == timeline) {
         Some(earlier) => earlier.end.map(|end| end.lsn),
         // The record names only the last timelines.
         None => fork,
     }
-    .unwrap_or(Lsn::MAX)
 }

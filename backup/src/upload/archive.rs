@@ -41,7 +41,7 @@ use crate::repository::remembered::DocumentCache;
 use crate::repository::wal_object::{WalHeader, WriterId};
 use crate::sim::{OmittedRule, omits};
 use crate::timers::scaled;
-use crate::window::Missing;
+use crate::window::{LsnRange, Missing};
 use object::{PendingObject, read_object};
 
 /// Time between two checks of the repository while there is nothing to archive.
@@ -176,10 +176,19 @@ pub struct ArchiveStatus {
     pub archived_ts: CommitTs,
     /// The last error. The next success clears it.
     pub last_error: Option<String>,
-    /// The last gap that was found: first and last LSN that were never archived. Accepted gaps stay here.
-    pub gap: Option<(Lsn, Lsn)>,
-    /// The stored size and the number of the objects that were uploaded.
-    pub uploaded: (u64, u64),
+    /// The last gap that was found: records that were never archived. Accepted gaps stay here.
+    pub gap: Option<LsnRange>,
+    /// What was uploaded so far.
+    pub uploaded: UploadTotals,
+}
+
+/// The log objects that an archiver has uploaded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct UploadTotals {
+    /// Their stored size in bytes.
+    pub bytes: u64,
+    /// Their number.
+    pub objects: u64,
 }
 
 /// A handle to the status of a running archiver. Clones share the status.
@@ -219,8 +228,8 @@ struct ArchiveSession {
     pending: Option<PendingObject>,
     /// Target size of the next object.
     object_bytes: usize,
-    /// First and last LSN of the accepted gap before `pending`.
-    gap: Option<(Lsn, Lsn)>,
+    /// The accepted gap before `pending`.
+    gap: Option<LsnRange>,
 }
 
 impl ArchiveSession {
@@ -417,6 +426,7 @@ impl Archiver {
         let header = pending.header;
         debug_assert_eq!(pending.prev, session.end, "each object continues the one before [I9]");
         self.handle.lock().oldest_unarchived_ts = Some(header.min_ts);
+        // Readers ignore the log objects of an epoch that has no document, so the document comes first.
         if !session.documented.contains(&header.name.epoch) {
             let now = self.repository.env().clock.wall();
             ensure_epoch(&session.access, &self.writer, header.name.epoch, pending.prev, header.name.first, now)
@@ -457,12 +467,13 @@ impl Archiver {
         let observer = self.options.observer.as_ref().filter(|_| self.options.fence.is_some());
         let prev = (!session.is_empty).then_some(pending.prev);
         let epoch = pending.header.name.epoch;
+        // The observer stores what the election may have lost. That must be there before the log seems to prove that nothing was.
         if let Some((observer, kept)) = observer.zip(prev).filter(|(_, kept)| kept.epoch < epoch) {
             (observer.before_epoch)(Election { kept, epoch, began: pending.header.min_ts }).await?;
         }
         upload(&session.access, &pending.header.name, pending.bytes.clone()).await?;
         // Until this object exists, another primary that still has the missing records may archive them.
-        if let Some((first, last)) = session.gap {
+        if let Some(LsnRange { first, last }) = session.gap {
             self.record_gap(&session.access, self.writer.timeline, first, last).await?;
         }
         let stored_at = clock.monotonic();
@@ -480,7 +491,8 @@ impl Archiver {
             (observer.confirmed)(UploadTimes { prev, first, last, first_write: pending.first_write, stored_at });
         }
         let mut status = self.handle.lock();
-        status.uploaded = (status.uploaded.0 + pending.bytes.len() as u64, status.uploaded.1 + 1);
+        status.uploaded.bytes += pending.bytes.len() as u64;
+        status.uploaded.objects += 1;
         drop(status);
         self.archived.raise(pending.header.name.last);
         Ok(clock.monotonic().saturating_sub(start))
@@ -540,9 +552,9 @@ impl Archiver {
             Ok(pending) => {
                 let first = archived.next();
                 let last = after.lsn;
-                session.gap = Some((first, last));
+                session.gap = Some(LsnRange { first, last });
                 tracing::warn!(%first, %last, "archiving continues after an accepted gap");
-                self.handle.lock().gap = Some((first, last));
+                self.handle.lock().gap = Some(LsnRange { first, last });
                 session.advance_to(after);
                 Ok(pending)
             }
@@ -556,7 +568,7 @@ impl Archiver {
 
     fn stop_at_gap(&self, timeline: TimelineId, archived: Lsn, oldest: Lsn) -> Error {
         let mut status = self.handle.lock();
-        status.gap = Some((archived.next(), oldest.prev()));
+        status.gap = Some(LsnRange { first: archived.next(), last: oldest.prev() });
         status.state = ArchiverState::AtGap;
         Error::LogGap { timeline, archived, oldest }
     }

@@ -70,7 +70,7 @@ impl ClusterRepositoryArgs {
         let (endpoint, status) = primary(&answers).ok_or_else(|| name_it(connect::no_primary(&answers)))?;
         let url = status.archive.as_ref().map(|archive| &archive.address).filter(|url| !url.is_empty());
         let repository = open(url.ok_or_else(|| name_it("the running cluster has no repository".to_owned()))?)?;
-        match (relation::check((endpoint, status), &repository).await, purpose) {
+        match (relation::check(endpoint, status, &repository).await, purpose) {
             (Ok(Err(RepositoryMismatch { why, .. })), Purpose::Look) => output::eprint(format!("warning: {why}")),
             (Ok(Err(RepositoryMismatch { why, .. })), _) => return Err(name_it(why)),
             (Err(e), Purpose::Change) => return Err(e.into()),

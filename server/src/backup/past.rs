@@ -3,7 +3,7 @@
 use clap::Args;
 use mainstay_backup::names::ObjectName;
 use mainstay_backup::repository::versions::ObjectLoss;
-use mainstay_backup::restore::plan::last_intact;
+use mainstay_backup::restore::plan::{IntactState, last_intact};
 use mainstay_backup::{Error, Repository, Target};
 use mainstay_engine::{CommitTs, TimelineId};
 use mainstay_node::codes::Exit;
@@ -106,7 +106,8 @@ impl<'a> FailedRequest<'a> {
         }
         // A search for a change may read the whole log.
         let target = if matches!(self.target, Target::Before(_)) { Target::Latest } else { self.target };
-        let Some((at, plan)) = last_intact(self.repository, latest, target, self.timeline).await else {
+        let Some(IntactState { time: at, plan }) = last_intact(self.repository, latest, target, self.timeline).await
+        else {
             return general;
         };
         format!(

@@ -49,7 +49,8 @@ pub(crate) fn configured(status: &StatusResponse, repository: &Repository) -> Op
 
 /// Returns what the repository is to the cluster of a primary, or why it does not belong to it.
 pub(super) async fn check(
-    (endpoint, status): (&str, &StatusResponse),
+    endpoint: &str,
+    status: &StatusResponse,
     repository: &Repository,
 ) -> mainstay_backup::Result<Result<RepositoryRelation, RepositoryMismatch>> {
     let url = repository.url();
@@ -77,8 +78,8 @@ async fn mismatch(global: &GlobalArgs, repository: &Repository) -> anyhow::Resul
         return Ok(None);
     }
     let answers = ask(&GlobalArgs { timeout: global.timeout.min(ASK_TIMEOUT), ..global.clone() }).await?;
-    let primary = primary(&answers).with_context(|| connect::no_primary(&answers))?;
-    Ok(check(primary, repository).await?.err())
+    let (endpoint, status) = primary(&answers).with_context(|| connect::no_primary(&answers))?;
+    Ok(check(endpoint, status, repository).await?.err())
 }
 
 /// Warns if the repository does not belong to the cluster that the user has named.

@@ -18,7 +18,7 @@ use mainstay_backup::Error::{AfterArchive, NotArchived, UnknownTarget, WrongCloc
 use mainstay_backup::catalog::end::{is_wrong_time, time_offset};
 use mainstay_backup::evidence::recovery::{FailureTime, Recovery};
 use mainstay_backup::restore::RestorePhase;
-use mainstay_backup::restore::plan::{TargetMatch, plan_with_versions};
+use mainstay_backup::restore::plan::{Remark, TargetMatch, plan_with_versions};
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, Target, plan, plan_keys};
 use mainstay_engine::{ClusterId, CommitTs, Env, Lsn, TimelineId};
 use mainstay_node::archive::StoredSettings;
@@ -346,7 +346,8 @@ async fn restore(
     announce_plan(global.output, &plan, &followed);
     let exit = exit(&followed);
     let plan = followed;
-    let (settings, doubt) = newest_settings(&plan, contents.lock().settings.take());
+    let NewestSettings { settings, doubt } = newest_settings(&plan, contents.lock().settings.take());
+    // The library has left a record already. Only the command knows the operator's decision, and when the planning began.
     if !args.new_cluster {
         let begun = Recovery::of_restore(&plan, &restored, time::now_us()).with_failure(args.failed_at);
         // Other nodes cannot read old versions.
@@ -373,27 +374,30 @@ fn announce_plan(format: OutputFormat, planned: &RestorePlan, followed: &Restore
         // The output has only keys.
         OutputFormat::Json if followed.prefix.is_some() => {
             output::eprint(format!("target: {}", followed.target));
-            followed.remarks().for_each(|(level, text)| output::eprint(format!("{level}: {text}")));
+            followed.remarks().for_each(|Remark { level, text }| output::eprint(format!("{level}: {text}")));
         }
         OutputFormat::Json => followed.unchecked_end.iter().for_each(|text| output::eprint(format!("warning: {text}"))),
         OutputFormat::Table => {}
     }
 }
 
-/// Returns the newest settings of the old cluster, and a note if only those in the restored data are known.
-fn newest_settings(
-    plan: &RestorePlan,
-    in_data: Option<StoredSettings>,
-) -> (Option<StoredSettings>, Option<&'static str>) {
+/// The newest settings of the old cluster that are known.
+struct NewestSettings {
+    settings: Option<StoredSettings>,
+    /// A note for the user, if only the settings in the restored data are known.
+    doubt: Option<&'static str>,
+}
+
+fn newest_settings(plan: &RestorePlan, in_data: Option<StoredSettings>) -> NewestSettings {
     let recorded = plan.settings.clone().map(StoredSettings::from);
     if plan.answer == TargetMatch::EndOfArchive && plan.newer_timeline.is_none() {
         // A successor that has failed at once may still have had those of the moment to which it was restored.
         let is_own = in_data.as_ref().is_some_and(|settings| settings.timeline == plan.timeline.0);
-        return (if is_own { in_data } else { recorded.or(in_data) }, None);
+        return NewestSettings { settings: if is_own { in_data } else { recorded.or(in_data) }, doubt: None };
     }
     let doubt = "the command has the settings of the restored moment, because this repository records no newer ones; check them, \
                  above all backup.keep";
-    recorded.map_or((in_data, Some(doubt)), |newest| (Some(newest), None))
+    NewestSettings { doubt: recorded.is_none().then_some(doubt), settings: recorded.or(in_data) }
 }
 
 /// Writes the recovery record for the restored node. It carries `--take-over` and the old mode, so a failure is an error.

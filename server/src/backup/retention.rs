@@ -128,7 +128,7 @@ async fn configured_policy(global: &GlobalArgs, repository: &Repository) -> anyh
     let (endpoint, status) = primary(&answers)
         .ok_or_else(|| missing(&format!("the retention policy is not known: {}", connect::no_primary(&answers))))?;
     let mut settings = connect::client(global)?.diagnose(endpoint, u64::MAX).await?.configuration;
-    let path = match relation::check((endpoint, status), repository).await? {
+    let path = match relation::check(endpoint, status, repository).await? {
         Ok(RepositoryRelation::First) => KEEP,
         Ok(RepositoryRelation::Copy) => COPY_KEEP,
         Err(RepositoryMismatch { why, .. }) => {

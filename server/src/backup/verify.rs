@@ -99,7 +99,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: VerifyArgs) -> anyhow::Result
         newly_accepted = std::mem::replace(&mut verified.findings, others);
         newly_accepted.retain(|finding| !verified.findings.contains(finding));
     }
-    if let Some((timeline, lsn)) = archived {
+    if let Some(ArchivedByCluster { timeline, lsn }) = archived {
         verified.findings.extend(missing_end(&repository, timeline, lsn).await?);
     }
     verified.unchecked.iter().for_each(|text| output::eprint(format!("warning: {text}")));
@@ -116,12 +116,18 @@ pub(crate) async fn run(global: &GlobalArgs, args: VerifyArgs) -> anyhow::Result
     Ok(if verified.findings.is_empty() { Exit::Ok } else { Exit::NegativeVerdict })
 }
 
+/// The last record that a running cluster counts as archived.
+struct ArchivedByCluster {
+    timeline: TimelineId,
+    lsn: Lsn,
+}
+
 /// Returns up to where a running cluster has archived into this repository, if the user has named such a cluster.
 async fn archived_by_cluster(
     global: &GlobalArgs,
     args: &ClusterRepositoryArgs,
     repository: &Repository,
-) -> Option<(TimelineId, Lsn)> {
+) -> Option<ArchivedByCluster> {
     if repository.as_of().is_some() || args.repository.is_some() && global.endpoints == [DEFAULT_ENDPOINT] {
         return None;
     }
@@ -130,7 +136,8 @@ async fn archived_by_cluster(
     let archive = status.archive.as_ref()?;
     let is_same =
         archive.address == repository.address() || archive.address.is_empty() && archive.repository == repository.url();
-    is_same.then_some((parse_timeline(&status.timeline).ok()?, Lsn(archive.archived_lsn)))
+    let timeline = parse_timeline(&status.timeline).ok()?;
+    is_same.then_some(ArchivedByCluster { timeline, lsn: Lsn(archive.archived_lsn) })
 }
 
 fn text(o: &VerifyReport<'_>) -> String {

@@ -17,6 +17,15 @@ pub enum State {
     Unrestorable,
 }
 
+/// The time between two moments, which are in microseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TimeSpan {
+    /// The earlier moment.
+    pub from_us: u64,
+    /// The later moment.
+    pub to_us: u64,
+}
+
 /// A statement about the time between two moments of the cluster, which are in microseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

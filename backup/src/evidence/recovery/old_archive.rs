@@ -2,13 +2,12 @@
 
 use futures::StreamExt;
 use mainstay_engine::record::Record;
-use mainstay_engine::{Lsn, TimelineId};
 use mainstay_tasks::blocking;
 
 use super::{LostWrites, OldArchiveEnd, Recovery};
-use crate::catalog::end::{archived_lsn, is_wrong_time, last_upload};
-use crate::catalog::history::history;
-use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::end::{LastUpload, archived_lsn, is_wrong_time, last_upload};
+use crate::catalog::history::{TimelineRange, history};
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead};
 use crate::catalog::{Catalog, LogSlice, split_object_error};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
@@ -42,14 +41,16 @@ impl Recovery {
             };
             if !self.has_attempt(record) {
                 // Its record may have been lost before it learned of a write.
-                let own = history(&catalog, old)?.pop().map(|range| (range.timeline, range.from, range.to));
+                let own = history(&catalog, old)?.pop();
                 if count(access.clone(), slices(&mut catalog, &access, own).await?, is_write).await?.is_some() {
                     break old;
                 }
                 self.add_attempt(record);
             }
         };
-        if let Ok(Some((end, written_us))) = split_object_error(last_upload(&access, self.cluster, old).await)? {
+        if let Ok(Some(LastUpload { end, written_us })) =
+            split_object_error(last_upload(&access, self.cluster, old).await)?
+        {
             let ahead_us = end.ts.0.saturating_sub(written_us);
             self.ahead_us = self.ahead_us.max(if is_wrong_time(ahead_us.cast_signed()) { ahead_us } else { 0 });
             self.note_old_activity(end.ts.0);
@@ -57,7 +58,7 @@ impl Recovery {
         }
         let not_kept = history(&catalog, old)?.into_iter().map(|range| {
             let shared = kept.iter().find(|own| own.timeline == range.timeline).map(|own| own.to.min(self.kept_lsn));
-            (range.timeline, shared.map_or(range.from, |last| last.next().max(range.from)), range.to)
+            TimelineRange { from: shared.map_or(range.from, |last| last.next().max(range.from)), ..range }
         });
         let slices = slices(&mut catalog, &access, not_kept.collect::<Vec<_>>()).await?;
         self.lost = self.lost.max(count(access, slices, is_write).await?);
@@ -80,14 +81,14 @@ impl Recovery {
 async fn slices(
     catalog: &mut Catalog,
     access: &Access,
-    ranges: impl IntoIterator<Item = (TimelineId, Lsn, Lsn)>,
+    ranges: impl IntoIterator<Item = TimelineRange>,
 ) -> Result<Vec<LogSlice>> {
     let mut slices = Vec::new();
-    for (timeline, from, to) in ranges {
+    for TimelineRange { timeline, from, to } in ranges {
         if from <= to && slices.len() < OBJECTS_MAX {
             let archive = catalog.archives.entry(timeline).or_default();
             let listed = archive.list_ahead(access, timeline, from..=to, OBJECTS_MAX).await?;
-            slices.extend(archive.cover(timeline, from, listed).0);
+            slices.extend(archive.cover(timeline, from, listed).slices);
         }
     }
     Ok(slices)
@@ -102,7 +103,7 @@ async fn count(access: Access, slices: Vec<LogSlice>, is_write: fn(&Record<'_>) 
     let mut objects = fetch_ahead(access, slices.into_iter().take(OBJECTS_MAX).take_while(has_room).collect());
     let mut lost = None;
     while let Some(fetched) = objects.next().await {
-        let Ok((slice, object)) = split_object_error(fetched)? else { continue };
+        let Ok(FetchedSlice { slice, object }) = split_object_error(fetched)? else { continue };
         let counted = blocking(move || {
             object.each::<Error>(|record| {
                 if (slice.from..=slice.to).contains(&record.header.lsn) && is_write(record) {

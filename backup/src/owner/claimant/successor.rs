@@ -12,7 +12,7 @@ use super::{Claimant, RepositoryObservation, WriterInfo};
 use crate::catalog::owners::FenceDoc;
 use crate::error::Result;
 use crate::owner::machine::RECORD_TIMEOUT;
-use crate::owner::silence::last_sign;
+use crate::owner::silence::{WriterSign, last_sign};
 use crate::owner::succession::OperatorDecision;
 use crate::repository::documents::FORMAT;
 use crate::timers::scaled;
@@ -39,7 +39,7 @@ impl Claimant {
             ..RepositoryObservation::default()
         };
         self.read_owners(&access, cluster, &mut observed).await?;
-        let fenced_us = self.unrecorded(&access, &observed).await?.map(|(_, written_us)| written_us);
+        let fenced_us = self.unrecorded(&access, &observed).await?.map(|fence| fence.written_us);
         if let Some(written_us) = fenced_us.filter(|_| !observed.owners.is_withdrawn) {
             let quiet = self.silence.age(&self.repository, written_us, observed.began).await?;
             if let Some(left) = scaled(RECORD_TIMEOUT).checked_sub(quiet) {
@@ -47,7 +47,7 @@ impl Claimant {
             }
         }
         if let Some(&timeline) = observed.order.last().filter(|_| decision == OperatorDecision::None)
-            && let Some((written_us, epoch)) =
+            && let Some(WriterSign { written_us, epoch }) =
                 last_sign(&access, cluster, timeline, &observed.owners, &self.documents).await?
             && !observed.owners.on(timeline).is_some_and(|owner| owner.is_closed && epoch <= owner.fence.epoch)
         {
@@ -67,9 +67,16 @@ impl Claimant {
     /// Creates a fence for a timeline that may have no record yet. Returns false if another writer has this number.
     pub(crate) async fn fence_early(&mut self, Identity { cluster, timeline }: Identity, number: u64) -> Result<bool> {
         // The record of the owner says in which epoch, and where, it begins.
-        let format = FORMAT;
-        let process = self.process;
-        self.create_fence(FenceDoc { format, cluster, number, process, node: 1, timeline, ..FenceDoc::default() }).await
+        let doc = FenceDoc {
+            format: FORMAT,
+            cluster,
+            number,
+            process: self.process,
+            node: 1,
+            timeline,
+            ..FenceDoc::default()
+        };
+        self.create_fence(doc).await
     }
 
     /// Tells the owner that the early fence will get no record, if there is one.

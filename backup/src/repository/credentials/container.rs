@@ -28,8 +28,13 @@ pub(super) struct ContainerCredentialProvider {
     url: String,
     token_file: String,
     client: HttpClient,
-    /// The credentials, and when to renew them.
-    current: Mutex<Option<(Arc<AwsCredential>, Instant)>>,
+    current: Mutex<Option<FetchedCredential>>,
+}
+
+#[derive(Debug)]
+struct FetchedCredential {
+    credential: Arc<AwsCredential>,
+    renew_at: Instant,
 }
 
 #[derive(Deserialize)]
@@ -58,7 +63,7 @@ impl ContainerCredentialProvider {
         Ok(token.to_owned())
     }
 
-    async fn fetch(&self) -> Result<(Arc<AwsCredential>, Instant), Cause> {
+    async fn fetch(&self) -> Result<FetchedCredential, Cause> {
         // The errors of the parsers could quote a secret.
         const UNREADABLE: &str = "the answer of the agent has no credentials";
         let token =
@@ -79,7 +84,8 @@ impl ContainerCredentialProvider {
         // Malformed ones must not be kept until they expire.
         credential.check()?;
         let left = Duration::try_from(end.duration_since(Timestamp::now())).unwrap_or_default();
-        Ok((Arc::new(credential), Instant::now() + left.saturating_sub(RENEW_BEFORE).max(PAUSE)))
+        let renew_at = Instant::now() + left.saturating_sub(RENEW_BEFORE).max(PAUSE);
+        Ok(FetchedCredential { credential: Arc::new(credential), renew_at })
     }
 }
 
@@ -90,11 +96,11 @@ impl CredentialProvider for ContainerCredentialProvider {
     /// The timeout of the request that needs the credentials also limits this.
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let mut current = self.current.lock().await;
-        if let Some((credential, _)) = current.as_ref().filter(|(_, renew_at)| Instant::now() < *renew_at) {
-            return Ok(Arc::clone(credential));
+        if let Some(known) = current.as_ref().filter(|known| Instant::now() < known.renew_at) {
+            return Ok(Arc::clone(&known.credential));
         }
         let retries = ConstantBuilder::new().with_delay(PAUSE).with_max_times(2);
         let fetched = (|| self.fetch()).retry(retries).await.map_err(error)?;
-        Ok(Arc::clone(&current.insert(fetched).0))
+        Ok(Arc::clone(&current.insert(fetched).credential))
     }
 }

@@ -24,7 +24,7 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use super::{ObjectLoss, ObjectVersion, VersionApi, VersionPage, VersionQuery};
+use super::{ObjectLoss, ObjectVersion, PageMarker, VersionApi, VersionPage, VersionQuery};
 use crate::error::StoreKind;
 use crate::repository::access::{RetryPolicy, in_time};
 use crate::repository::failure::kind_of;
@@ -56,19 +56,24 @@ struct History {
     name: String,
     /// The two newest versions from before the time of the `PastBucket`.
     before: Vec<ObjectVersion>,
-    /// When the oldest version was written, and whether it is a delete marker.
-    oldest: (CommitTs, bool),
+    oldest: Option<OldestVersion>,
+}
+
+#[derive(Clone, Copy)]
+struct OldestVersion {
+    written: CommitTs,
+    is_delete_marker: bool,
 }
 
 impl History {
     fn of(name: &str) -> Self {
-        Self { name: name.to_owned(), before: Vec::new(), oldest: (CommitTs(u64::MAX), false) }
+        Self { name: name.to_owned(), before: Vec::new(), oldest: None }
     }
 
     /// Adds a version. Versions of the same second keep the order of the listing.
     fn add(&mut self, version: ObjectVersion, time: CommitTs) {
-        if version.written <= self.oldest.0 {
-            self.oldest = (version.written, version.bytes.is_none());
+        if self.oldest.is_none_or(|oldest| version.written <= oldest.written) {
+            self.oldest = Some(OldestVersion { written: version.written, is_delete_marker: version.bytes.is_none() });
         }
         if version.written < time && (version.bytes.is_some() || !omits(OmittedRule::DeleteMarkers)) {
             self.before.insert(self.before.partition_point(|newer| newer.written >= version.written), version);
@@ -87,7 +92,7 @@ impl History {
                 };
                 PastObjectState::Present { replaced: before.next().map(loss), version }
             }
-            None if self.oldest.1 => PastObjectState::Expired,
+            None if self.oldest.is_some_and(|oldest| oldest.is_delete_marker) => PastObjectState::Expired,
             None => PastObjectState::Unwritten,
         };
         (self.name, state)
@@ -143,7 +148,7 @@ impl PastBucket {
         dir: Option<&Path>,
         after: Option<&Path>,
     ) -> BoxStream<'static, Result<(String, PastObjectState)>> {
-        let after = after.map(|name| (name.to_string(), None));
+        let after = after.map(|name| PageMarker { name: name.to_string(), version: None });
         self.names(VersionQuery { prefix: prefix_of(dir), by_directory: false, after })
     }
 

@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::OnceCell;
 
-use super::{ObjectVersion, VersionApi, VersionPage, VersionQuery, Versioning};
+use super::{ObjectVersion, PageMarker, VersionApi, VersionPage, VersionQuery, Versioning};
 use crate::names::ObjectName;
 use crate::repository::credentials::read_body;
 
@@ -149,7 +149,7 @@ impl Listing {
         match is_truncated {
             Some(false) => Ok(page),
             Some(true) if !next_key.is_empty() => {
-                Ok(VersionPage { next: Some((relative(&next_key)?, next_id)), ..page })
+                Ok(VersionPage { next: Some(PageMarker { name: relative(&next_key)?, version: next_id }), ..page })
             }
             _ => Err(failed("a listing of versions does not say whether or where it continues")),
         }
@@ -201,11 +201,12 @@ impl S3Versions {
 impl VersionApi for S3Versions {
     async fn page(&self, VersionQuery { prefix, by_directory, after }: &VersionQuery) -> Result<VersionPage> {
         let prefix = format!("{}{prefix}", self.root);
-        let key = after.as_ref().map(|(name, _)| format!("{}{name}", self.root));
+        let key = after.as_ref().map(|after| format!("{}{}", self.root, after.name));
         let mut query = vec![("versions", ""), ("prefix", prefix.as_str())];
         query.extend(by_directory.then_some(("delimiter", "/")));
         query.extend(key.as_deref().map(|key| ("key-marker", key)));
-        query.extend(after.as_ref().and_then(|(_, id)| Some(("version-id-marker", id.as_deref()?))));
+        let version = after.as_ref().and_then(|after| after.version.as_deref());
+        query.extend(version.map(|id| ("version-id-marker", id)));
         self.send(Method::GET, None, &query).await?.parse::<Listing>()?.into_page(&self.root)
     }
 
@@ -269,7 +270,10 @@ mod tests {
             [("a", "3", Some(7)), ("a", "2", None), ("a", "1", Some(7)), ("a", "0", None), ("b&", "null", Some(7))];
         assert_eq!(found, expected);
         assert_eq!(page.versions[0].written, CommitTs(2_000_000));
-        assert_eq!((page.directories, page.next), (vec!["d/".to_owned()], Some(("d/".to_owned(), None))));
+        assert_eq!(
+            (page.directories, page.next),
+            (vec!["d/".to_owned()], Some(PageMarker { name: "d/".to_owned(), version: None }))
+        );
     }
 
     #[test]

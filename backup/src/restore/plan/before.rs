@@ -6,20 +6,20 @@ use mainstay_engine::record::Record;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 
 use super::change::{ChangeKind, ChangeSearch, KeyChange};
-use super::planner::{LogCoverage, Planner, ResolvedTarget, TimelineHistory};
+use super::planner::{Planner, ResolvedTarget, TimelineHistory};
 use super::removals::{LaterDeletes, Removal, RemovalSearch};
 use super::target::split_target_error;
 use crate::author::Author;
-use crate::catalog::LogSlice;
 use crate::catalog::inference::choices;
-use crate::catalog::log_transfer::fetch_ahead;
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead};
+use crate::catalog::{LogCoverage, LogSlice};
 use crate::error::{Error, Result};
 use crate::plural::counted;
 use crate::repository::documents::BaseSummary;
 use crate::repository::wal_object::WalObject;
 use crate::restore::remote::read_base;
 use crate::restore::series::DeleteSummary;
-use crate::window::utc;
+use crate::window::{DatedLsn, utc};
 
 /// How much older log a search that has its answer may still read, and the least that one object counts for.
 const FURTHER_BYTES: u64 = 1 << 20;
@@ -151,7 +151,7 @@ impl Planner {
             let after_gap = slices.split_off(slices.partition_point(|p| missing.iter().any(|gap| p.to < gap.first)));
             let mut objects = fetch_ahead(self.access.clone(), after_gap.into_iter().rev().collect());
             while !search.has_ended()
-                && let Some((slice, object)) = objects.try_next().await?
+                && let Some(FetchedSlice { slice, object }) = objects.try_next().await?
             {
                 each_write(&slice, &object, |lsn, ts, author, ops| search.see_write(lsn, ts, author, ops))?;
             }
@@ -234,7 +234,7 @@ impl Planner {
                 }
                 let next = slices.split_off(slices.len() - count).into_iter().rev().collect();
                 let mut objects = fetch_ahead(self.access.clone(), next);
-                while let Some((slice, object)) = objects.try_next().await? {
+                while let Some(FetchedSlice { slice, object }) = objects.try_next().await? {
                     each_write(&slice, &object, |lsn, ts, author, ops| removals.see_write(lsn, ts, author, ops))?;
                     at = object.header.min_ts;
                 }
@@ -253,11 +253,11 @@ impl Planner {
 
 /// Names the targets for a delete of several keys, and for the deletes after it. `first` begins the series that ends at `chosen`.
 fn targets(first: &DeleteSummary, chosen: Lsn, later: LaterDeletes) -> String {
-    let target = |(lsn, ts): (Lsn, CommitTs), what: &str| {
+    let target = |DatedLsn { lsn, ts }, what: &str| {
         format!("--to-lsn {} for the moment before {what} ({})", lsn.prev(), utc(ts))
     };
     let bulk = if first.lsn < chosen { "the series of deletes that it ends" } else { "that write" };
-    let mut targets = vec![target((first.lsn, first.ts), bulk)];
+    let mut targets = vec![target(DatedLsn { lsn: first.lsn, ts: first.ts }, bulk)];
     match later.writes {
         1 => targets.push(target(later.last, "the later one")),
         _ => targets.extend([target(later.first, "the first of the later ones"), target(later.last, "the last one")]),

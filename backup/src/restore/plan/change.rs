@@ -23,11 +23,21 @@ pub(super) enum ChangeKind {
     Delete,
 }
 
-/// What a client can see of a key: its data and its expiry, unless it does not exist.
-type State = Option<(Vec<u8>, Option<CommitTs>)>;
+/// What a client can see of a value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct VisibleValue {
+    data: Vec<u8>,
+    expiry: Option<CommitTs>,
+}
+
+/// The value of a key, or `None` if the key does not exist.
+type State = Option<VisibleValue>;
 
 fn state(envelope: Option<&[u8]>) -> Result<State> {
-    Ok(envelope.map(Value::decode).transpose()?.map(|value| (value.data.to_vec(), value.expiry)))
+    Ok(envelope
+        .map(Value::decode)
+        .transpose()?
+        .map(|value| VisibleValue { data: value.data.to_vec(), expiry: value.expiry }))
 }
 
 /// A search for one text, as a key and as a prefix.

@@ -5,7 +5,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::{Position, TimelineId};
 
 use super::planner::Planner;
-use super::recent::PlanRequest;
+use super::recent::{PlanAnswer, PlanRequest};
 use super::{RestorePlan, Target};
 use crate::catalog::PARALLEL_READS;
 use crate::catalog::damage::DamageReports;
@@ -54,7 +54,7 @@ impl LatestRestore {
     /// Those of [`plan`](super::plan).
     pub async fn plan(repository: &Repository, timeline: Option<TimelineId>) -> Result<Self> {
         let request = PlanRequest { target: Target::Latest, timeline, prefix: None, earlier: None };
-        let (plan, planner) = request.answer(repository).await?;
+        let PlanAnswer { plan, planner } = request.answer(repository).await?;
         Ok(Self { plan, planner })
     }
 

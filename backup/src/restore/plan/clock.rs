@@ -11,11 +11,17 @@ use super::planner::{Planner, TimelineHistory};
 use super::{RestorePlan, TargetMatch};
 use crate::author::is_client_write;
 use crate::catalog::end::{AHEAD_US, LATE_US, is_wrong_time};
-use crate::catalog::log_transfer::{fetch_ahead, fetch_header};
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead, fetch_header};
 use crate::catalog::wal_object;
 use crate::error::{Error, Result};
 use crate::names::{ObjectName, WalName};
 use crate::repository::wal_object::is_possible_size;
+
+/// A log object, and when the store received it.
+struct Upload {
+    name: WalName,
+    written_us: u64,
+}
 
 const fn offset(ts: CommitTs, written_us: u64) -> i64 {
     ts.0.cast_signed().saturating_sub(written_us.cast_signed())
@@ -55,7 +61,7 @@ impl Planner {
         let coverage = self.log_coverage(history, after, last).await?;
         let mut has_write = !coverage.missing.is_empty();
         let mut objects = fetch_ahead(self.access.clone(), coverage.slices);
-        while !has_write && let Some((slice, object)) = objects.try_next().await? {
+        while !has_write && let Some(FetchedSlice { slice, object }) = objects.try_next().await? {
             object.each::<Error>(|record| {
                 has_write |= (slice.from..=slice.to).contains(&record.header.lsn) && is_client_write(record);
                 Ok(())
@@ -74,14 +80,15 @@ impl Planner {
             let next = ranges.iter().find(|range| range.to > plan.landing_lsn);
             let next = next.map(|range| (range.timeline, range.from.max(plan.landing_lsn.next())));
             if let Some((timeline, lsn)) = next
-                && let Some((_, written_us)) = self.first_upload(timeline, lsn).await?
+                && let Some(Upload { written_us, .. }) = self.first_upload(timeline, lsn).await?
                 && offset(next_ts, written_us) > AHEAD_US
             {
                 return Ok(Some(offset(next_ts, written_us)));
             }
         }
         let epoch = plan.slices.last().map_or(base.at.epoch, |slice| slice.name.epoch);
-        let own = self.first_upload(timeline, plan.landing_lsn).await?.map(|(_, us)| offset(plan.landing_ts, us));
+        let own = self.first_upload(timeline, plan.landing_lsn).await?;
+        let own = own.map(|upload| offset(plan.landing_ts, upload.written_us));
         let written = |name| self.catalog.written.get(&name).copied();
         let of_base =
             written(ObjectName::Base(base.id)).filter(|_| (base.timeline, base.at.epoch) == (timeline, epoch));
@@ -90,7 +97,7 @@ impl Planner {
             && let Some(doc) = self.catalog.archive(timeline).epochs.get(&epoch)
             && doc.start_lsn <= plan.landing_lsn
             && let Some(written_us) = written(ObjectName::Epoch(timeline, epoch))
-            && let Some((name, _)) = self.first_upload(timeline, doc.start_lsn).await?
+            && let Some(Upload { name, .. }) = self.first_upload(timeline, doc.start_lsn).await?
             && !self.catalog.archive(timeline).unusable.contains(&name)
         {
             offsets.push(offset(fetch_header(&self.access, plan.cluster, &name).await?.min_ts, written_us));
@@ -101,12 +108,12 @@ impl Planner {
     }
 
     /// Returns the first log object that the store received with a record, and when that was.
-    async fn first_upload(&self, timeline: TimelineId, lsn: Lsn) -> Result<Option<(WalName, u64)>> {
+    async fn first_upload(&self, timeline: TimelineId, lsn: Lsn) -> Result<Option<Upload>> {
         let epochs = &self.catalog.archive(timeline).epochs;
         let Some(epoch) = epochs.values().rfind(|epoch| epoch.start_lsn <= lsn) else { return Ok(None) };
-        let (listed, _) = self.access.list_log(epoch, lsn, |_| true).await?;
+        let listed = self.access.list_log(epoch, lsn, |_| true).await?.objects;
         let uploads = listed.iter().filter(|l| is_possible_size(l.bytes));
-        let uploads = uploads.filter_map(|l| Some((wal_object(l)?.0, l.written_us)));
-        Ok(uploads.filter(|(name, _)| name.first <= lsn).min_by_key(|(_, written_us)| *written_us))
+        let uploads = uploads.filter_map(|l| Some(Upload { name: wal_object(l)?.name, written_us: l.written_us }));
+        Ok(uploads.filter(|upload| upload.name.first <= lsn).min_by_key(|upload| upload.written_us))
     }
 }

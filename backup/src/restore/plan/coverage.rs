@@ -6,11 +6,11 @@ use futures::future::BoxFuture;
 use mainstay_engine::{CommitTs, Lsn, TimelineId};
 use serde::Serialize;
 
-use super::planner::{LogCoverage, Planner, TimelineHistory};
+use super::planner::{Planner, TimelineHistory};
 use crate::catalog::base::BaseInfo;
 use crate::catalog::history::{TimelineRange, bases, history};
 use crate::catalog::latest::choose_timeline;
-use crate::catalog::{Catalog, NAMES_AHEAD, split_object_error};
+use crate::catalog::{Catalog, LogCoverage, NAMES_AHEAD, split_object_error};
 use crate::error::Result;
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
@@ -18,6 +18,7 @@ use crate::repository::documents::BaseSummary;
 use crate::repository::listing::ListedObject;
 use crate::repository::remembered::DocumentCache;
 use crate::repository::spelling::number;
+use crate::window::{DatedLsn, LsnRange};
 
 const DAY_US: u64 = 24 * 3_600_000_000;
 
@@ -56,11 +57,11 @@ pub struct Gap {
 /// # Errors
 /// `NoRepository`, `Damaged`, or an error of the store.
 pub async fn oldest_moment(repository: &Repository, timeline: TimelineId) -> Result<Option<CommitTs>> {
-    Ok(oldest_record(repository, timeline).await?.map(|(_, ts)| ts))
+    Ok(oldest_record(repository, timeline).await?.map(|oldest| oldest.ts))
 }
 
-/// Returns the LSN and the commit timestamp of the earliest record that can be restored in the history of `timeline`.
-pub(super) async fn oldest_record(repository: &Repository, timeline: TimelineId) -> Result<Option<(Lsn, CommitTs)>> {
+/// Returns the earliest record that can be restored in the history of `timeline`.
+pub(super) async fn oldest_record(repository: &Repository, timeline: TimelineId) -> Result<Option<DatedLsn>> {
     let mut planner = Planner::with(repository, Catalog::load_oldest(repository, timeline).await?).await?;
     let history = planner.history(timeline)?;
     planner.first_usable(&history).await
@@ -112,6 +113,13 @@ pub fn coverage_of<'a>(
     })
 }
 
+/// The coverage of the first part of a range.
+struct PartialCoverage {
+    coverage: LogCoverage,
+    /// The last record of that part.
+    listed: Lsn,
+}
+
 impl Planner {
     async fn cover_around_damage(&mut self, timeline: TimelineId, since: CommitTs) -> Result<RestoreCoverage> {
         loop {
@@ -131,7 +139,7 @@ impl Planner {
             return Ok(RestoreCoverage { gaps_since_us: since.0, ..RestoreCoverage::default() });
         };
         let last_before = |ts| all.iter().rfind(|base| base.at.ts <= ts).unwrap_or(oldest).at;
-        let (_, last_ts) = self.last_usable(&history).await?;
+        let last_ts = self.last_usable(&history).await?.ts;
         let mut start = last_before(since);
         let mut gaps = Vec::new();
         let mut gaps_since_us = since.0;
@@ -140,11 +148,11 @@ impl Planner {
                 continue;
             }
             self.forget_log();
-            let (coverage, listed) = self.path_ahead(&history, start.lsn, end.lsn).await?;
+            let PartialCoverage { coverage, listed } = self.path_ahead(&history, start.lsn, end.lsn).await?;
             self.add_gaps(&history, start.ts, coverage, &mut gaps).await?;
             if listed < end.lsn {
                 gaps_since_us = gaps_since_us.max(end.ts.0);
-                for (first, last) in self.recorded_gaps(&history, listed, end.lsn).await? {
+                for LsnRange { first, last } in self.recorded_gaps(&history, listed, end.lsn).await? {
                     self.forget_log();
                     let coverage = self.log_coverage(&history, first.prev().prev().max(listed.prev()), last).await?;
                     self.add_gaps(&history, start.ts, coverage, &mut gaps).await?;
@@ -156,8 +164,8 @@ impl Planner {
         Ok(RestoreCoverage { bases, window_us: Some((oldest.at.ts.0, last_ts.0)), gaps, gaps_since_us })
     }
 
-    /// As [`Planner::log_coverage`], but ends after about [`NAMES_AHEAD`] objects. Also returns the last LSN covered.
-    async fn path_ahead(&mut self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<(LogCoverage, Lsn)> {
+    /// As [`Planner::log_coverage`], but ends after about [`NAMES_AHEAD`] objects.
+    async fn path_ahead(&mut self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<PartialCoverage> {
         let mut coverage = LogCoverage::default();
         for &TimelineRange { timeline, from, to } in &history.ranges {
             let from = from.max(after.next());
@@ -165,27 +173,28 @@ impl Planner {
             if from > to {
                 continue;
             }
-            let Some(left) = NAMES_AHEAD.checked_sub(coverage.slices.len()) else { return Ok((coverage, from.prev())) };
+            let Some(left) = NAMES_AHEAD.checked_sub(coverage.slices.len()) else {
+                return Ok(PartialCoverage { coverage, listed: from.prev() });
+            };
             let archive = self.catalog.archives.entry(timeline).or_default();
             let listed = archive.list_ahead(&self.access, timeline, from..=to, left.max(1)).await?;
-            let (slices, missing) = archive.cover(timeline, from, listed);
-            coverage.slices.extend(slices);
-            coverage.missing.extend(missing);
+            coverage.extend(archive.cover(timeline, from, listed));
             if listed < to {
-                return Ok((coverage, listed));
+                return Ok(PartialCoverage { coverage, listed });
             }
         }
-        Ok((coverage, upto))
+        Ok(PartialCoverage { coverage, listed: upto })
     }
 
     /// Returns the parts of the accepted gaps of a history in `after.next()..=upto`, in order.
-    async fn recorded_gaps(&self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<BTreeSet<(Lsn, Lsn)>> {
+    async fn recorded_gaps(&self, history: &TimelineHistory, after: Lsn, upto: Lsn) -> Result<BTreeSet<LsnRange>> {
         let part = |listed: &ListedObject| {
             let ObjectName::Gap(timeline, first, last) = listed.name else { return None };
             let range = history.ranges.iter().find(|range| range.timeline == timeline)?;
-            Some((first.max(after.next()), last.min(range.to).min(upto))).filter(|(first, last)| first <= last)
+            let part = LsnRange { first: first.max(after.next()), last: last.min(range.to).min(upto) };
+            (part.first <= part.last).then_some(part)
         };
-        Ok(self.access.list(ListingScope::Gaps).await?.0.iter().filter_map(part).collect())
+        Ok(self.access.list_objects(ListingScope::Gaps).await?.iter().filter_map(part).collect())
     }
 
     /// Adds the gaps in `coverage` to the earlier ones in `gaps`. `start` is a time before that part of the log.

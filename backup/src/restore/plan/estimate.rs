@@ -38,16 +38,31 @@ impl DownloadEstimate {
     }
 }
 
+/// The result of [`RestorePlan::rehearse`].
+#[derive(Debug)]
+pub struct Rehearsal {
+    /// The plan without the objects that have turned out to be unusable.
+    pub plan: RestorePlan,
+    /// How long the download for that plan takes.
+    pub estimate: DownloadEstimate,
+}
+
+/// One request of a sample.
+struct SampleRead {
+    name: ObjectName,
+    range: Range<u64>,
+}
+
 impl RestorePlan {
     /// As [`RestorePlan::estimate`], but does without the objects that turn out to be unusable, as a restore would.
     ///
     /// # Errors
     /// `Lost`, or an error of the store.
-    pub async fn rehearse(mut self, repository: &Repository) -> Result<(Self, DownloadEstimate)> {
+    pub async fn rehearse(mut self, repository: &Repository) -> Result<Rehearsal> {
         let mut unusable = Vec::new();
         loop {
             match self.estimate(repository).await {
-                Ok(estimate) => return Ok((self, estimate)),
+                Ok(estimate) => return Ok(Rehearsal { plan: self, estimate }),
                 Err(e) => self = self.avoiding(repository, e, &mut unusable).await?,
             }
         }
@@ -74,7 +89,7 @@ impl RestorePlan {
             for share in [4, 1] {
                 let reads = self.sample(&tables, BYTES_MAX / share, REQUESTS_MAX / share as usize).into_iter();
                 let access = access.clone();
-                let reads = reads.map(move |(name, range)| {
+                let reads = reads.map(move |SampleRead { name, range }| {
                     let access = access.clone();
                     (range.end - range.start, async move { Ok(access.get_range(&name, range).await?.len()) })
                 });
@@ -106,15 +121,16 @@ impl RestorePlan {
     }
 
     /// Returns ranges of the largest objects.
-    fn sample(&self, tables: &[TableRef], bytes_max: u64, requests_max: usize) -> Vec<(ObjectName, Range<u64>)> {
+    fn sample(&self, tables: &[TableRef], bytes_max: u64, requests_max: usize) -> Vec<SampleRead> {
         let tables = tables.iter().map(|t| (t.bytes, ObjectName::Table(t.blake3)));
         let log = self.slices.iter().map(|p| (p.bytes, ObjectName::Wal(p.name)));
         let manifest = (self.base.manifest.bytes, ObjectName::Manifest(self.base.manifest.blake3));
         let mut objects: Vec<_> = tables.chain(log).chain([manifest]).collect();
         objects.sort_unstable_by(|a, b| b.cmp(a));
-        let all = objects.into_iter().flat_map(|(bytes, name)| ranges(bytes).map(move |range| (name, range)));
+        let all =
+            objects.into_iter().flat_map(|(bytes, name)| ranges(bytes).map(move |range| SampleRead { name, range }));
         let mut sum = 0;
-        let fits = |(_, range): &(ObjectName, Range<u64>)| {
+        let fits = |SampleRead { range, .. }: &SampleRead| {
             sum += range.end - range.start;
             sum <= bytes_max
         };

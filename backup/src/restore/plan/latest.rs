@@ -17,7 +17,7 @@ use crate::repository::remembered::DocumentCache;
 /// # Errors
 /// Those of [`plan`](super::plan); `Diverged` if the latest history does not continue `earlier`.
 pub async fn plan_latest(repository: &Repository, earlier: Option<&RestorePlan>) -> Result<RestorePlan> {
-    Ok(PlanRequest { target: Target::Latest, timeline: None, prefix: None, earlier }.answer(repository).await?.0)
+    Ok(PlanRequest { target: Target::Latest, timeline: None, prefix: None, earlier }.answer(repository).await?.plan)
 }
 
 /// Whether a chain hash proves that the latest history has a record of a local log \[I14\]. `own` returns the positions of that log.

@@ -11,7 +11,7 @@ use crate::catalog::log_transfer::{fetch_header, fetch_positions};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::documents::BaseSummary;
-use crate::window::{Missing, Window};
+use crate::window::{DatedLsn, Missing, Window};
 
 impl Planner {
     async fn last_base(&mut self, history: &TimelineHistory) -> Result<BaseSummary> {
@@ -19,9 +19,9 @@ impl Planner {
     }
 
     /// Returns the last record that a usable object has, even if others are missing before it.
-    pub(super) async fn last_usable(&mut self, history: &TimelineHistory) -> Result<(Lsn, CommitTs)> {
+    pub(super) async fn last_usable(&mut self, history: &TimelineHistory) -> Result<DatedLsn> {
         let end = self.last_position(history).await?;
-        Ok((end.lsn, end.ts))
+        Ok(DatedLsn { lsn: end.lsn, ts: end.ts })
     }
 
     /// Returns the whole position of that record.
@@ -34,12 +34,13 @@ impl Planner {
     }
 
     /// Returns the oldest record that can be restored: the first one of the cluster, or that of the oldest base backup.
-    pub(super) async fn first_usable(&mut self, history: &TimelineHistory) -> Result<Option<(Lsn, CommitTs)>> {
+    pub(super) async fn first_usable(&mut self, history: &TimelineHistory) -> Result<Option<DatedLsn>> {
         Ok(match self.log_coverage(history, Lsn::ZERO, Lsn(1)).await?.slices.first() {
             Some(first) => {
-                Some((Lsn(1), fetch_header(&self.access, self.catalog.repo.cluster, &first.name).await?.min_ts))
+                let header = fetch_header(&self.access, self.catalog.repo.cluster, &first.name).await?;
+                Some(DatedLsn { lsn: Lsn(1), ts: header.min_ts })
             }
-            None => history.bases.first().map(|base| (base.at.lsn, base.at.ts)),
+            None => history.bases.first().map(|base| DatedLsn { lsn: base.at.lsn, ts: base.at.ts }),
         })
     }
 
@@ -61,9 +62,9 @@ impl Planner {
         let timeline = history.timeline;
         let base = self.last_base(history).await?;
         let access = self.access.clone();
-        let (_, (gaps, _)) =
-            futures::try_join!(self.slices(history, base.at.lsn, Lsn::MAX), access.list(ListingScope::Gaps))?;
-        let (lsn, ts) = self.last_usable(history).await?;
+        let (_, gaps) =
+            futures::try_join!(self.slices(history, base.at.lsn, Lsn::MAX), access.list_objects(ListingScope::Gaps))?;
+        let DatedLsn { lsn, ts } = self.last_usable(history).await?;
         let epochs = self.catalog.archive(timeline).epochs.values().map(|epoch| epoch.start_lsn);
         let forks = self.catalog.timelines.values().filter(|doc| doc.parent == timeline).map(|doc| doc.fork_lsn);
         let gaps = gaps.iter().filter_map(|gap| match gap.name {
@@ -124,10 +125,15 @@ impl Planner {
         let mut low = 0;
         let mut high = coverage.slices.len();
         let mut last = base.at.into();
-        while let Some(slice) = coverage.slices.get(low + (high - low) / 2).filter(|_| low < high) {
-            match self.end_of(slice).await? {
-                end if end.ts <= ts => (low, last) = (low + (high - low) / 2 + 1, end),
-                _ => high = low + (high - low) / 2,
+        while low < high {
+            let middle = low + (high - low) / 2;
+            let Some(slice) = coverage.slices.get(middle) else { break };
+            let end = self.end_of(slice).await?;
+            if end.ts <= ts {
+                low = middle + 1;
+                last = end;
+            } else {
+                high = middle;
             }
         }
         let mut next = next_base.map(Into::into);
@@ -157,7 +163,7 @@ impl Planner {
             && self.ends_before(timeline, first).await?
         {
             let is_accepted = |name| matches!(name, ObjectName::Gap(own, _, last) if own == timeline && last >= first);
-            if !self.access.list(ListingScope::Gaps).await?.0.iter().any(|gap| is_accepted(gap.name)) {
+            if !self.access.list_objects(ListingScope::Gaps).await?.iter().any(|gap| is_accepted(gap.name)) {
                 return Err(Error::NotArchived { target: target.to_string(), next: first });
             }
         }

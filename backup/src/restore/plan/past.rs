@@ -27,12 +27,29 @@ const SECOND_US: u64 = 1_000_000;
 const SEARCH_BACK_MAX: u64 = 1 << 25;
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A log object that follows the end of a plan.
+struct LaterObject {
+    object: WalName,
+    state: PastObjectState,
+}
+
+/// A time as of which a repository can be restored.
+#[derive(Debug)]
+pub struct IntactState {
+    /// The time, for [`Repository::at`].
+    pub time: CommitTs,
+    /// The plan as of that time.
+    pub plan: RestorePlan,
+}
+
 impl Planner {
     /// Fails if the repository is one of an earlier time, and may have had log objects after the end of a plan. With `is_named`, the
     /// user has chosen the timeline, so newer ones do not count.
     pub(super) async fn check_end(&self, plan: &RestorePlan, is_named: bool) -> Result<()> {
         let Some(time) = self.repository.as_of().filter(|_| !omits(OmittedRule::BeyondTheEnd)) else { return Ok(()) };
-        let Some((object, state)) = self.beyond(&self.access, plan, is_named).await? else { return Ok(()) };
+        let Some(LaterObject { object, state }) = self.beyond(&self.access, plan, is_named).await? else {
+            return Ok(());
+        };
         let what = format!(
             "as of {}, {}. To do without the later writes, run `mainstay restore` with --to-lsn {}",
             utc_seconds(time),
@@ -49,7 +66,7 @@ impl Planner {
         if self.repository.as_of().is_none() && plan.answer == TargetMatch::EndOfArchive {
             let why = match timeout_at(deadline, self.beyond(&access, plan, is_named)).await {
                 Ok(Ok(found)) => {
-                    let advise = |(object, state)| {
+                    let advise = |LaterObject { object, state }| {
                         format!("{}; see `mainstay runbook backups-deleted`", describe(plan, object, &state))
                     };
                     plan.lost_end = found.map(advise);
@@ -76,19 +93,15 @@ impl Planner {
     }
 
     /// Returns a log object that follows a plan, on its timeline or a newer one. `versions` is a store of an earlier time.
-    async fn beyond(
-        &self,
-        versions: &Access,
-        plan: &RestorePlan,
-        is_named: bool,
-    ) -> Result<Option<(WalName, PastObjectState)>> {
+    async fn beyond(&self, versions: &Access, plan: &RestorePlan, is_named: bool) -> Result<Option<LaterObject>> {
         let mut timelines = vec![plan.timeline];
         if !is_named {
             let history = self.history(plan.timeline)?;
             let fenced = self.catalog.owner.iter().flat_map(|owner| &owner.earlier).map(|earlier| earlier.timeline);
             let fenced = fenced.chain(self.catalog.unread_timelines());
             let older: Vec<_> = history.ranges.iter().map(|range| range.timeline).chain(fenced).collect();
-            timelines.extend(versions.list_logs().await?.0.into_iter().filter(|timeline| !older.contains(timeline)));
+            timelines
+                .extend(versions.list_logs().await?.timelines.into_iter().filter(|timeline| !older.contains(timeline)));
         }
         for timeline in timelines {
             if let Some(found) = self.first_beyond(versions, plan, timeline).await? {
@@ -104,7 +117,7 @@ impl Planner {
         versions: &Access,
         plan: &RestorePlan,
         timeline: TimelineId,
-    ) -> Result<Option<(WalName, PastObjectState)>> {
+    ) -> Result<Option<LaterObject>> {
         // A new timeline has higher epochs than all that were before it.
         let epoch = plan.slices.last().map_or(plan.base.at.epoch, |slice| slice.name.epoch);
         let end = ObjectName::Wal(WalName::new(timeline, epoch, Lsn::MAX, plan.landing_lsn));
@@ -126,7 +139,8 @@ impl Planner {
                 PastObjectState::Expired => true,
                 PastObjectState::Unwritten => false,
             };
-            (counts && first < self.catalog.archive(timeline).epoch_end(name.epoch)).then_some((name, state))
+            (counts && first < self.catalog.archive(timeline).epoch_end(name.epoch))
+                .then_some(LaterObject { object: name, state })
         }))
     }
 }
@@ -162,7 +176,7 @@ pub fn last_intact<'a>(
     latest: CommitTs,
     target: Target<'a>,
     timeline: Option<TimelineId>,
-) -> BoxFuture<'a, Option<(CommitTs, RestorePlan)>> {
+) -> BoxFuture<'a, Option<IntactState>> {
     Box::pin(async move {
         let mut found = None;
         let search = async {
@@ -175,19 +189,24 @@ pub fn last_intact<'a>(
                 let time = CommitTs(second * SECOND_US);
                 let past = repository.at(time).ok()?;
                 match plan_intact(&past, target, timeline).await {
-                    Ok(Some(plan)) => (found, high) = (Some((time, plan)), Some(back)),
+                    Ok(Some(plan)) => {
+                        found = Some(IntactState { time, plan });
+                        high = Some(back);
+                    }
                     Err(e @ Error::Store { .. }) if !e.is_unusable() => return None,
                     _ if is_too_early(&past).await.ok()? => high = Some(back),
                     _ => low = back + 1,
                 }
             }
             // The accident may have begun before that second, with objects that this plan does not need.
-            let (time, plan) = found.as_ref().filter(|_| target == Target::Latest)?;
+            let IntactState { time, plan } = found.as_ref().filter(|_| target == Target::Latest)?;
             let last = plan.slices.last().map_or(ObjectName::Base(plan.base.id), |slice| ObjectName::Wal(slice.name));
-            let written = repository.at(*time).ok()?.stored(false).await.ok()?.written(last).await.ok()??;
+            let stored = repository.at(*time).ok()?.stored(false).await.ok()?;
+            let written = stored.written(last).await.ok()??;
             let past = repository.at(CommitTs(written.0 + SECOND_US)).ok()?;
             let earlier = plan_intact(&past, target, timeline).await.ok()?;
-            found = Some((past.as_of()?, earlier.filter(|earlier| earlier.landing_lsn == plan.landing_lsn)?));
+            let earlier = earlier.filter(|earlier| earlier.landing_lsn == plan.landing_lsn)?;
+            found = Some(IntactState { time: past.as_of()?, plan: earlier });
             Some(())
         };
         let _ = tokio::time::timeout(SEARCH_TIMEOUT, search).await;
@@ -198,7 +217,7 @@ pub fn last_intact<'a>(
 /// Whether no data had been uploaded at the time of a repository.
 async fn is_too_early(past: &Repository) -> Result<bool> {
     let access = past.stored(false).await?;
-    let (logs, _) = access.list_logs().await?;
+    let logs = access.list_logs().await?.timelines;
     for what in [ListingScope::Bases].into_iter().chain(logs.into_iter().map(ListingScope::Log)).collect::<Vec<_>>() {
         if access.states(what, None).await?.iter().any(|(_, state)| *state != PastObjectState::Unwritten) {
             return Ok(false);

@@ -8,7 +8,7 @@ use ulid::Ulid;
 use super::{RestorePlan, TargetMatch};
 use crate::catalog::history::{TimelineRange, bases, history};
 use crate::catalog::log_transfer::fetch_end;
-use crate::catalog::{Catalog, LogSlice};
+use crate::catalog::{Catalog, LogCoverage, LogSlice};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
@@ -29,11 +29,10 @@ pub(super) struct TimelineHistory {
     pub(super) bases: Vec<BaseSummary>,
 }
 
-/// The log objects of a history in order, and the gaps between them.
-#[derive(Clone, Debug, Default)]
-pub(super) struct LogCoverage {
-    pub(super) slices: Vec<LogSlice>,
-    pub(super) missing: Vec<Missing>,
+/// A base backup, and the log from there to a record.
+struct Route {
+    base: BaseDoc,
+    slices: Vec<LogSlice>,
 }
 
 /// The last record to restore.
@@ -162,10 +161,7 @@ impl Planner {
             let range = TimelineRange { from: range.from.max(after.next()), to: range.to.min(upto), ..*range };
             if range.from <= range.to {
                 self.list(range).await?;
-                let (slices, missing) =
-                    self.catalog.archive(range.timeline).cover(range.timeline, range.from, range.to);
-                coverage.slices.extend(slices);
-                coverage.missing.extend(missing);
+                coverage.extend(self.catalog.archive(range.timeline).cover(range.timeline, range.from, range.to));
             }
         }
         Ok(coverage)
@@ -222,7 +218,7 @@ impl Planner {
     pub(super) async fn route(&mut self, resolved: &ResolvedTarget) -> Result<RestorePlan> {
         let ResolvedTarget { timeline, lsn, .. } = *resolved;
         let history = self.history(timeline)?;
-        let (base, slices) = self.objects_for(&history, lsn).await?;
+        let Route { base, slices } = self.objects_for(&history, lsn).await?;
         self.check_forks(&history.ranges, &base, &slices).await?;
         let unknown = self.catalog.archives.values().map(|a| &a.unknown).filter(|unknown| !unknown.is_empty());
         let unknown = unknown.map(|unknown| format!("{unknown}; writes after this point may be missing"));
@@ -248,6 +244,7 @@ impl Planner {
             base,
             records: slices.iter().map(|p| p.to.0 - p.from.0 + 1).sum(),
             slices,
+            // Readers order timelines without a fence by their first epochs, so the new one needs the highest.
             next_epoch: self.catalog.highest_epoch().next(),
             used_lsn: self.catalog.highest_lsn(),
             newer_timeline: self.catalog.newest_timelines().pop().filter(|newest| *newest != timeline),
@@ -259,19 +256,21 @@ impl Planner {
             notes: Vec::new(),
             prefix: self.prefix.clone(),
             closed_fence: owner.filter(|owner| owner.is_closed).map(|owner| owner.fence.number),
-            settings: owner.and_then(|owner| serde_json::from_str(owner.settings.as_ref()?).ok()),
+            settings: owner
+                .and_then(|owner| owner.settings.as_deref())
+                .and_then(|json| serde_json::from_str(json).ok()),
         })
     }
 
     /// Returns the newest usable base backup before a record, and the log between the two.
-    async fn objects_for(&mut self, history: &TimelineHistory, lsn: Lsn) -> Result<(BaseDoc, Vec<LogSlice>)> {
+    async fn objects_for(&mut self, history: &TimelineHistory, lsn: Lsn) -> Result<Route> {
         let newest = history.bases.iter().rfind(|base| base.at.lsn <= lsn);
         let base = match self.usable_base(history, |base| base.at.lsn <= lsn).await? {
             None => self.empty_base(history).await?,
             base => base,
         };
         let found = match base {
-            Some(base) => self.slices(history, base.at.lsn, lsn).await.map(|slices| (base, slices)),
+            Some(base) => self.slices(history, base.at.lsn, lsn).await.map(|slices| Route { base, slices }),
             None => Err(Error::NoBase { timeline: history.timeline }),
         };
         match (found, newest.and_then(|base| self.lost_base_error(base))) {

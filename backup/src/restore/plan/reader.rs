@@ -7,9 +7,9 @@ use std::sync::Arc;
 use mainstay_engine::{CommitTs, Lsn, Position, TimelineId};
 use tokio::sync::Mutex;
 
-use super::planner::{LogCoverage, Planner, TimelineHistory};
+use super::planner::{Planner, TimelineHistory};
 use super::{RestorePlan, Target, plan};
-use crate::catalog::LogSlice;
+use crate::catalog::{LogCoverage, LogSlice};
 use crate::error::{Error, Result};
 use crate::repository::Repository;
 use crate::repository::remembered::DocumentCache;

@@ -29,8 +29,14 @@ pub(super) struct PlanRequest<'a> {
     pub(super) earlier: Option<&'a RestorePlan>,
 }
 
+/// A plan, with what its planner has learned about the repository.
+pub(super) struct PlanAnswer {
+    pub(super) plan: RestorePlan,
+    pub(super) planner: Planner,
+}
+
 impl<'a> PlanRequest<'a> {
-    pub(super) fn answer(self, repository: &'a Repository) -> BoxFuture<'a, Result<(RestorePlan, Planner)>> {
+    pub(super) fn answer(self, repository: &'a Repository) -> BoxFuture<'a, Result<PlanAnswer>> {
         Box::pin(async move {
             let documents = DocumentCache::default();
             match self.answer_from_recent(repository, &documents).await {
@@ -40,7 +46,8 @@ impl<'a> PlanRequest<'a> {
                 Err(e) => return Err(e),
             }
             let mut planner = Planner::new(repository, &documents).await?;
-            Ok((self.plan_around_damage(&mut planner).await?, planner))
+            let plan = self.plan_around_damage(&mut planner).await?;
+            Ok(PlanAnswer { plan, planner })
         })
     }
 
@@ -49,7 +56,7 @@ impl<'a> PlanRequest<'a> {
         self,
         repository: &Repository,
         documents: &DocumentCache,
-    ) -> Result<Option<(RestorePlan, Planner)>> {
+    ) -> Result<Option<PlanAnswer>> {
         let point = match self.target {
             // Its search may go back to the beginning.
             Target::Before(_) => return Ok(None),
@@ -71,7 +78,7 @@ impl<'a> PlanRequest<'a> {
             let has_start = planner.history(timeline).is_ok_and(|history| history.bases.iter().any(is_early));
             if has_start || point.is_some() {
                 match self.plan_around_damage(&mut planner).await {
-                    Ok(plan) => return Ok(Some((plan, planner))),
+                    Ok(plan) => return Ok(Some(PlanAnswer { plan, planner })),
                     // A restore repeats its plan while it waits for the archive.
                     Err(Error::AfterArchive { target, mut window }) => {
                         let Ok(Some(from)) = oldest_record(repository, timeline).await else { break };

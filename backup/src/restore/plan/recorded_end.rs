@@ -5,8 +5,7 @@
 use tokio::time::timeout;
 
 use super::RestorePlan;
-use super::planner::Planner;
-use super::recent::PlanRequest;
+use super::recent::{PlanAnswer, PlanRequest};
 use crate::catalog::inventory::{self, Inventory, LogRange};
 use crate::error::Result;
 use crate::names::{ObjectName, WalName};
@@ -28,18 +27,18 @@ fn note_unchecked(plan: &mut RestorePlan) {
 
 impl PlanRequest<'_> {
     /// Plans a restore to the latest state. The plan has a problem if the log was longer.
-    pub(super) async fn answer_with_inventory(self, repository: &Repository) -> Result<(RestorePlan, Planner)> {
+    pub(super) async fn answer_with_inventory(self, repository: &Repository) -> Result<PlanAnswer> {
         let read = timeout(HINT_TIMEOUT, async { inventory::read(&repository.access().await?).await });
         let (answer, read) = futures::join!(self.answer(repository), read);
-        let (mut plan, mut planner) = answer?;
+        let PlanAnswer { mut plan, mut planner } = answer?;
         let Ok(Ok(inventory)) = read else {
             note_unchecked(&mut plan);
-            return Ok((plan, planner));
+            return Ok(PlanAnswer { plan, planner });
         };
         let inventory = inventory.unwrap_or_default();
         if lost_after(&plan, &inventory).is_some() {
             // A running cluster may have archived these records after the plan's listing.
-            (plan, planner) = self.answer(repository).await?;
+            PlanAnswer { plan, planner } = self.answer(repository).await?;
         }
         if let Some(LogRange { timeline, first, last }) = lost_after(&plan, &inventory) {
             let epoch = plan.slices.last().map_or(plan.base.at.epoch, |slice| slice.name.epoch);
@@ -49,6 +48,6 @@ impl PlanRequest<'_> {
         if inventory.lost_entry.is_some() {
             note_unchecked(&mut plan);
         }
-        Ok((plan, planner))
+        Ok(PlanAnswer { plan, planner })
     }
 }

@@ -12,6 +12,7 @@ use mainstay_engine::{CommitTs, KeyBound, KeyRange, Lsn, Result};
 use crate::author::Author;
 use crate::key_map::{KeyMap, of_span, to_span};
 use crate::restore::series::{DeleteSeries, DeleteSummary, MANY};
+use crate::window::DatedLsn;
 
 /// Maximum memory for deletes, in bytes. Once half of it is used, the keys of older writes are not followed.
 const BYTES_MAX: usize = 256 << 20;
@@ -36,14 +37,14 @@ pub(super) struct Removal {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LaterDeletes {
     pub(super) writes: u64,
-    pub(super) first: (Lsn, CommitTs),
-    pub(super) last: (Lsn, CommitTs),
+    pub(super) first: DatedLsn,
+    pub(super) last: DatedLsn,
 }
 
 impl LaterDeletes {
     /// Adds a write to those that are known, if any are.
     fn with(known: Option<Self>, lsn: Lsn, ts: CommitTs) -> Option<Self> {
-        let write = (lsn, ts);
+        let write = DatedLsn { lsn, ts };
         let known = known.unwrap_or(Self { writes: 0, first: write, last: write });
         Some(Self { writes: known.writes + 1, first: known.first.min(write), last: known.last.max(write) })
     }

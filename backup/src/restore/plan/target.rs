@@ -66,6 +66,7 @@ impl Planner {
             resolved.target = format!("{} (in the repository as of {})", resolved.target, utc_seconds(time));
         }
         let mut plan = self.route(&resolved).await?;
+        // A log that has lost its end looks like a shorter one, so a plan that ends with the archive needs a further check [I11].
         if resolved.target_match == TargetMatch::EndOfArchive {
             Box::pin(self.check_end(&plan, wanted.is_some() || target != Target::Latest)).await?;
         }
@@ -186,7 +187,7 @@ impl Planner {
             times.push(self.end_of(&slice).await?.ts);
         }
         self.list(TimelineRange { timeline, from: doc.start_lsn, to: doc.start_lsn }).await?;
-        let first = match self.catalog.archive(timeline).cover(timeline, doc.start_lsn, doc.start_lsn).0.first() {
+        let first = match self.catalog.archive(timeline).cover(timeline, doc.start_lsn, doc.start_lsn).slices.first() {
             Some(slice) => fetch_header(&self.access, doc.cluster, &slice.name).await?.min_ts,
             // The node wrote the document soon after that record, but its clock may have been wrong.
             None => {

@@ -91,7 +91,7 @@ async fn costs_of_restores(old: &OldRepository) -> Vec<(&'static str, Cost)> {
     let waiting = async {
         let late = plan(&old.open(), Target::Time(CommitTs(end.ts.0 + 1)), None).await.unwrap_err();
         let Error::AfterArchive { window, .. } = late else { panic!("{late}") };
-        assert_eq!((window.from.1.0, window.to.0), (old.log.epochs[0].first_us, end.lsn));
+        assert_eq!((window.from.ts.0, window.to.lsn), (old.log.epochs[0].first_us, end.lsn));
     };
     let test = async {
         let verified = verify_latest(&old.open(), Some(epoch.timeline), 0.5, |_, _| ()).await.unwrap();

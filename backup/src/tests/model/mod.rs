@@ -19,6 +19,7 @@ use mainstay_tasks::sim::seeds;
 
 use super::prefixes::data_of;
 use super::proof::{DIR, content};
+use crate::restore::Followed;
 use crate::restore::plan::TargetMatch;
 use crate::testing::repository_with;
 use crate::{Error, RestoreOptions, RestorePlan, Result, Target, plan_keys, restore, restore_keys};
@@ -141,7 +142,7 @@ async fn restore_to(judge: &Judge<'_>, target: Target<'_>, line: Option<usize>) 
     let plan = plan_keys(&repository, target, line.map(|line| lines[line].id), judge.prefix).await?;
     let options = RestoreOptions { engine: Options::tiny(), read_only: true, ..RestoreOptions::default() };
     if judge.prefix.is_some() {
-        let (plan, keys) = restore_keys(&repository, &plan, Path::new(DIR), &options).await?;
+        let Followed { plan, restored: keys } = restore_keys(&repository, &plan, Path::new(DIR), &options).await?;
         return Ok((plan, data_of(&keys)));
     }
     let (plan, _) = restore(&repository, &plan, Path::new(DIR), &options).await?;

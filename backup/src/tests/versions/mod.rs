@@ -157,7 +157,7 @@ impl World {
         let findings = verify(&self.open_at(began).await, 1.0, |_, _| ()).await.unwrap().findings;
         ensure(findings.is_empty(), || format!("verify finds later damage: {findings:?}"))?;
         let found =
-            last_intact(&self.open(), self.store.now(), Target::Latest, None).await.map(|(_, plan)| plan.landing_lsn);
+            last_intact(&self.open(), self.store.now(), Target::Latest, None).await.map(|found| found.plan.landing_lsn);
         // The search gives up if a step takes it to the time of another key.
         let is_excused = found.is_none() && self.keys.len() > 1;
         ensure(found == Some(self.history.end().lsn) || is_excused, || {

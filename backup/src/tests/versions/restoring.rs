@@ -13,7 +13,7 @@ use super::world::{World, restored_keys};
 use crate::names::{ObjectName, WalName};
 use crate::repository::access::RetryPolicy;
 use crate::repository::versions::ObjectLoss;
-use crate::restore::plan::{last_intact, plan_with_versions};
+use crate::restore::plan::{IntactState, last_intact, plan_with_versions};
 use crate::testing::{FaultStore, T1, contents, names, range_of};
 use crate::upkeep::copy::{Copier, CopyProgress, CopyScope};
 use crate::{Error, Repository, RestoreOptions, Result, Target, execute, plan, verify};
@@ -105,7 +105,7 @@ async fn a_time_after_the_log_lost_its_end_is_refused_with_a_better_one() {
     assert!(matches!(target.verify_owner(None).await, Err(Error::NoRepository(_))));
     assert_eq!(verify(&late, 1.0, |_, _| ()).await.unwrap().findings.len(), 1);
     plan(&late, Target::Lsn(Lsn(end)), None).await.unwrap();
-    let (found, plan) = last_intact(&late, world.store.now(), Target::Latest, None).await.unwrap();
+    let IntactState { time: found, plan } = last_intact(&late, world.store.now(), Target::Latest, None).await.unwrap();
     assert_eq!((found, plan.landing_lsn.0), (began, *range_of(&last).end()));
     copy(&world.open_at(found).await, &target).await.unwrap();
     assert_eq!(restored_keys(target).await.unwrap().len(), 6);
@@ -142,7 +142,7 @@ async fn the_search_passes_times_at_which_a_table_was_missing() {
     delete(&world, ["repo.json"]).await;
     world.store.pass(1000).await;
     assert_eq!(world.open().loss_of(ObjectName::Repo).await, Some(ObjectLoss::Deleted(Some(deleted))));
-    assert_eq!(last_intact(&world.open(), deleted, Target::Latest, None).await.unwrap().0, began);
+    assert_eq!(last_intact(&world.open(), deleted, Target::Latest, None).await.unwrap().time, began);
     assert!(last_intact(&world.open(), CommitTs(began.0 - SECOND), Target::Latest, None).await.is_none());
 }
 
@@ -153,7 +153,7 @@ async fn the_search_prefers_an_earlier_time_with_the_same_writes() {
     delete(&world, names(&world.store.current, "base").await).await;
     let late = world.store.pass(77).await;
     assert!(plan(&world.open_at(late).await, Target::Latest, None).await.unwrap().base.is_empty());
-    assert_eq!(last_intact(&world.open(), late, Target::Latest, None).await.unwrap().0, began);
+    assert_eq!(last_intact(&world.open(), late, Target::Latest, None).await.unwrap().time, began);
 }
 
 #[tokio::test(start_paused = true)]

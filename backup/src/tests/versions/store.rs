@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use crate::names::ObjectName;
 use crate::repository::listing::LIST_PAGE;
-use crate::repository::versions::{ObjectVersion, VersionApi, VersionPage, VersionQuery, Versioning};
+use crate::repository::versions::{ObjectVersion, PageMarker, VersionApi, VersionPage, VersionQuery, Versioning};
 use crate::testing::{FaultStore, contents, unavailable};
 
 pub(super) const SECOND: u64 = 1_000_000;
@@ -144,9 +144,9 @@ impl VersionApi for VersionedStore {
         }
         let mut left = if self.is_rough { 1 + self.rng.below(3) as usize } else { LIST_PAGE };
         let mut page = VersionPage::default();
-        let mut last = after.clone();
+        let mut last = after.clone().map(|after| (after.name, after.version));
         let all = self.versions.lock();
-        let from = after.as_ref().map_or(prefix, |(name, _)| name.max(prefix));
+        let from = after.as_ref().map_or(prefix, |after| (&after.name).max(prefix));
         for (name, versions) in all.range(from.clone()..).take_while(|(name, _)| name.starts_with(prefix)) {
             let directory =
                 name[prefix.len()..].find('/').filter(|_| *by_directory).map(|n| &name[..=prefix.len() + n]);
@@ -161,7 +161,7 @@ impl VersionApi for VersionedStore {
             }
             for version in newest_first {
                 if left == 0 {
-                    return Ok(VersionPage { next: last, ..page });
+                    return Ok(VersionPage { next: last.map(|(name, version)| PageMarker { name, version }), ..page });
                 }
                 left -= 1;
                 last = Some(directory.map_or((name.clone(), Some(version.id.clone())), |dir| (dir.to_owned(), None)));

@@ -89,7 +89,7 @@ impl RawDocuments {
 async fn list(stored: &Access, writer: &WriterId) -> Result<Vec<ObjectName>> {
     let mut names = Vec::new();
     for what in [ListingScope::Keys, ListingScope::Timelines, ListingScope::EpochsOf(writer.timeline)] {
-        names.extend(stored.list(what).await?.0.iter().map(|listed| listed.name));
+        names.extend(stored.list_objects(what).await?.iter().map(|listed| listed.name));
     }
     for name in (2..=NEWEST_DATA_FORMAT).map(ObjectName::DataFormat) {
         names.extend(stored.size(&name).await?.map(|_| name));

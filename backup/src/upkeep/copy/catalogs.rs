@@ -32,14 +32,19 @@ pub(super) async fn load_source(
     if has_base || recent.unread.is_none() { Ok(recent) } else { Catalog::load_with(from, documents).await }
 }
 
-/// Reads the end of the copy. Also returns the base backup from which it restores the latest state.
-pub(super) async fn load_copy(to: &Repository) -> Result<(Catalog, Option<BaseSummary>)> {
+/// What a copy has at its end.
+pub(super) struct CopyEnd {
+    pub(super) catalog: Catalog,
+    /// The base backup from which the copy restores the latest state.
+    pub(super) last_base: Option<BaseSummary>,
+}
+
+pub(super) async fn load_copy(to: &Repository) -> Result<CopyEnd> {
     let last_base = |copy: &Catalog| bases(copy, &history(copy, copy.newest_timelines().pop()?).ok()?).pop();
     let mut copy = Catalog::load_latest(to).await?;
     // An owner means that a cluster has taken over the copy. The order of all timelines then decides whether it is one still.
     if copy.unread.is_some() && (copy.owner.is_some() || last_base(&copy).is_none()) {
         copy = Catalog::load(to).await?;
     }
-    let last = last_base(&copy);
-    Ok((copy, last))
+    Ok(CopyEnd { last_base: last_base(&copy), catalog: copy })
 }

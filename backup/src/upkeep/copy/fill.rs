@@ -16,11 +16,12 @@ use crate::catalog::damage::DamageReports;
 use crate::catalog::inventory::{self, LogRange};
 use crate::catalog::log_ranges::LogRanges;
 use crate::catalog::log_transfer::fetch_end;
-use crate::catalog::{Catalog, NAMES_AHEAD, PARALLEL_READS, TimelineArchive, split_object_error};
+use crate::catalog::{Catalog, LogCoverage, NAMES_AHEAD, PARALLEL_READS, TimelineArchive, split_object_error};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::access::{Access, ObjectState};
 use crate::repository::documents::{BaseSummary, PointDoc, TimelineDoc};
+use crate::repository::listing::Listing;
 use crate::restore::plan::{Target, plan};
 
 /// What the copy lacks of one timeline.
@@ -46,7 +47,7 @@ async fn records_in(
 ) -> Result<RangeInclusiveSet<u64>> {
     let mut log = LogRanges::default();
     let mut parts = access.list_in_parts(ListingScope::Log(timeline));
-    while let Some((listed, _)) = parts.try_next().await? {
+    while let Some(Listing { objects: listed, .. }) = parts.try_next().await? {
         if log.is_full() {
             return Err(Error::damaged(ListingScope::Log(timeline).path(), "it has too many gaps"));
         }
@@ -70,7 +71,7 @@ async fn position_in(
 ) -> Result<Option<Position>> {
     let mut archive = archive.clone();
     archive.list(access, doc.timeline, lsn, lsn).await?;
-    let Some(slice) = archive.cover(doc.timeline, lsn, lsn).0.pop() else { return Ok(None) };
+    let Some(slice) = archive.cover(doc.timeline, lsn, lsn).slices.pop() else { return Ok(None) };
     Ok(split_object_error(fetch_end(access, doc.cluster, &slice).await)?.ok())
 }
 
@@ -138,7 +139,7 @@ impl Copier {
         while next <= last {
             let mut archive = self.source_epochs(timeline, next).await?;
             let listed = archive.list_ahead(&self.source, timeline, next..=last, NAMES_AHEAD).await?;
-            let (slices, missing) = archive.cover(timeline, next, listed);
+            let LogCoverage { slices, missing } = archive.cover(timeline, next, listed);
             if let Some(gap) = missing.first() {
                 return Err(Error::damaged(ListingScope::Log(timeline).path(), format!("it has just lost {gap}")));
             }

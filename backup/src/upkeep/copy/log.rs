@@ -8,8 +8,8 @@ use mainstay_engine::{Lsn, Position};
 use mainstay_tasks::blocking;
 
 use super::{Copier, writer};
-use crate::catalog::log_transfer::{fetch_ahead, upload};
-use crate::catalog::{LogSlice, NAMES_AHEAD, TimelineArchive};
+use crate::catalog::log_transfer::{FetchedSlice, fetch_ahead, upload};
+use crate::catalog::{LogCoverage, LogSlice, NAMES_AHEAD, TimelineArchive};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::create_document;
@@ -58,7 +58,7 @@ impl Copier {
             let after = self.progress.of(timeline).log.ok_or(Error::NoBase { timeline })?;
             let mut archive = self.source_epochs(timeline, after.lsn.next()).await?;
             let listed = archive.list_ahead(&self.source, timeline, after.lsn.next()..=Lsn::MAX, NAMES_AHEAD).await?;
-            let (mut slices, missing) = archive.cover(timeline, after.lsn.next(), listed);
+            let LogCoverage { mut slices, missing } = archive.cover(timeline, after.lsn.next(), listed);
             slices.retain(|slice| missing.first().is_none_or(|gap| slice.to < gap.first));
             let (beyond, error) = match (self.copy_slices(doc, &archive, after, slices).await, missing.first()) {
                 (Err(e), _) if e.is_unusable() => {
@@ -96,8 +96,10 @@ impl Copier {
         let mut objects = fetch_ahead(self.source.clone(), slices);
         let read = loop {
             let (slice, object) = match objects.try_next().await {
-                Ok(Some((slice, object))) if object.header.cluster == doc.cluster => (slice, object),
-                Ok(Some((slice, _))) => break Err(Error::damaged(slice.name, "it belongs to another cluster")),
+                Ok(Some(FetchedSlice { slice, object })) if object.header.cluster == doc.cluster => (slice, object),
+                Ok(Some(FetchedSlice { slice, .. })) => {
+                    break Err(Error::damaged(slice.name, "it belongs to another cluster"));
+                }
                 // Everything before an unusable object is worth copying.
                 end => break end.map(drop),
             };

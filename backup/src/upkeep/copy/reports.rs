@@ -13,9 +13,9 @@ const OVERLAP_US: u64 = 3_600_000_000;
 impl Copier {
     /// Copies all records that the copy lacks, and the newest part of the history.
     pub(super) async fn copy_reports(&self) -> Result<()> {
-        let (mut wanted, _) = self.source.list(ListingScope::Recoveries).await?;
+        let mut wanted = self.source.list_objects(ListingScope::Recoveries).await?;
         if !wanted.is_empty() {
-            let (held, _) = self.target.list(ListingScope::Recoveries).await?;
+            let held = self.target.list_objects(ListingScope::Recoveries).await?;
             wanted.retain(|listed| held.iter().all(|own| own.name != listed.name));
         }
         let known = self.newest_history.lock().clone();

@@ -3,19 +3,18 @@
 use std::collections::HashSet;
 
 use futures::{StreamExt, stream};
-use mainstay_engine::{Position, TimelineId};
 use ulid::Ulid;
 
 use super::{FindingKind, Verifier};
+use crate::catalog::end::TimelineEnd;
 use crate::catalog::log_transfer::fetch_ahead;
-use crate::catalog::{LogSlice, PARALLEL_READS};
+use crate::catalog::{LogSlice, PARALLEL_READS, WalRef};
 use crate::error::{Error, Result};
-use crate::names::{ContentHash, ObjectName, WalName};
+use crate::names::{ContentHash, ObjectName};
 use crate::repository::access::ObjectState;
 use crate::repository::documents::BaseDoc;
 use crate::repository::in_flight::TABLES_MAX;
 use crate::repository::table_copy::{check_size, read_content};
-use crate::repository::wal_object::WalObject;
 
 /// Gets the number of bytes that were read so far.
 pub(super) type ProgressCallback<'a> = &'a (dyn Fn(u64) + Send + Sync);
@@ -40,20 +39,22 @@ impl Verifier {
     /// Reads log objects that are in order. `before` is where the last one has ended.
     pub(super) async fn read_log(
         &mut self,
-        objects: Vec<(WalName, u64)>,
-        before: &mut Option<(TimelineId, Position)>,
+        objects: Vec<WalRef>,
+        before: &mut Option<TimelineEnd>,
         progress: ProgressCallback<'_>,
     ) -> Result<()> {
-        let whole = |&(name, bytes): &(WalName, u64)| LogSlice { name, bytes, from: name.first, to: name.last };
+        let whole = |&WalRef { name, bytes }| LogSlice { name, bytes, from: name.first, to: name.last };
         let mut read = fetch_ahead(self.access.clone(), objects.iter().map(whole).collect()).zip(stream::iter(objects));
-        while let Some((result, (name, bytes))) = read.next().await {
+        while let Some((result, WalRef { name, bytes })) = read.next().await {
             self.out.bytes_read += bytes;
             progress(self.out.bytes_read);
-            let Some((_, WalObject { header, .. })) = self.unless_unusable(ObjectName::Wal(name), result)? else {
+            let Some(fetched) = self.unless_unusable(ObjectName::Wal(name), result)? else {
                 continue;
             };
+            let header = fetched.object.header;
             // A timeline can fork at an LSN at which the archive of its parent has another record.
-            let continues = before.replace((name.timeline, header.end())).is_none_or(|(timeline, end)| {
+            let previous = before.replace(TimelineEnd { timeline: name.timeline, end: header.end() });
+            let continues = previous.is_none_or(|TimelineEnd { timeline, end }| {
                 name.timeline != timeline || header.prev_lsn != end.lsn || header.prev_chain == end.chain
             });
             if header.cluster != self.cluster {

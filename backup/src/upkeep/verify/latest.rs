@@ -6,6 +6,7 @@ use mainstay_engine::TimelineId;
 
 use super::content::contents;
 use super::{FindingKind, Sample, Verifier, VerifyResult};
+use crate::catalog::WalRef;
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
@@ -82,15 +83,15 @@ impl Verifier {
         }
         self.out.bases = u64::from(!plan.base.is_empty());
         let contents: Vec<_> = contents(&plan.base, &mut HashSet::new()).filter(|_| !plan.base.is_empty()).collect();
-        let mut log: Vec<_> = plan.slices.iter().map(|slice| (slice.name, slice.bytes)).collect();
-        let all = log.iter().map(|&(name, bytes)| (ObjectName::Wal(name), bytes));
+        let mut log: Vec<_> = plan.slices.iter().map(|slice| WalRef { name: slice.name, bytes: slice.bytes }).collect();
+        let all = log.iter().map(|object| (ObjectName::Wal(object.name), object.bytes));
         let all: Vec<_> = all.chain(contents.iter().map(|content| (content.name, content.bytes))).collect();
         let chosen = self.sample.choose(all.clone());
         all.iter().for_each(|(name, bytes)| self.count(*bytes, chosen.contains(name)));
         let total = self.sample_bytes;
         let progress = |bytes| progress(bytes, total);
         progress(0);
-        log.retain(|(name, _)| chosen.contains(&ObjectName::Wal(*name)));
+        log.retain(|object| chosen.contains(&ObjectName::Wal(object.name)));
         self.read_log(log, &mut None, &progress).await?;
         let (read, unread) = contents.into_iter().partition(|content| chosen.contains(&content.name));
         self.read_contents(read, &progress).await?;

@@ -10,7 +10,7 @@ use rangemap::RangeInclusiveSet;
 use super::{AcceptedGap, Finding, FindingKind, Verifier};
 use crate::catalog::base::read_whole;
 use crate::catalog::inventory::{self, Items, LogRange};
-use crate::catalog::owners::{OwnerDoc, OwnershipState};
+use crate::catalog::owners::{OwnerDoc, OwnershipState, UnusableRecord};
 use crate::catalog::{Catalog, TimelineArchive};
 use crate::error::{Error, Result};
 use crate::names::{ListingScope, ObjectName, WalName};
@@ -93,7 +93,7 @@ impl Verifier {
     pub(super) async fn read_inventory(&mut self) -> Result<Option<OwnerDoc>> {
         let OwnershipState { owner, damage, .. } =
             OwnershipState::read(&self.access, self.cluster, &DocumentCache::default()).await?;
-        if let Some((name, why)) = damage {
+        if let Some(UnusableRecord { name, why }) = damage {
             let problem = format!("cannot be read, so the order of the timelines is inferred: {why}");
             self.report(name, FindingKind::Unusable, problem);
         }
@@ -124,7 +124,7 @@ impl Verifier {
 
     /// Reports the base backups and restore points that were written and are gone without a prune, and the damaged restore points.
     pub(super) async fn report_lost_documents(&mut self, bases: &[ListedObject]) -> Result<()> {
-        let (points, _) = self.access.list(ListingScope::Points).await?;
+        let points = self.access.list_objects(ListingScope::Points).await?;
         let present: BTreeSet<_> = bases.iter().chain(&points).map(|listed| listed.name).collect();
         for name in &self.inventory.objects - &present {
             let problem = "is missing, and the inventory has no record that it was deleted on purpose";

@@ -46,8 +46,12 @@ pub(crate) fn read_object(
             Err(e) => return Err(e.into()),
         };
         add_records(&mut object, &chunk.bytes, writer, committed)?;
-        let mut added = chunk.records().flatten().take_while(|record| record.header.lsn <= object.end().lsn);
-        first_write = first_write.or_else(|| Some(added.find(is_client_write?)?.position()));
+        if first_write.is_none()
+            && let Some(is_client_write) = is_client_write
+        {
+            let mut added = chunk.records().flatten().take_while(|record| record.header.lsn <= object.end().lsn);
+            first_write = added.find(is_client_write).map(|record| record.position());
+        }
         // Another large record would be read for nothing.
         if object.end().lsn < chunk.last || chunk.bytes.len() > object.room().max(Reader::CHUNK_BYTES) {
             break;

@@ -6,6 +6,7 @@ use anyhow::Context;
 use futures::TryStreamExt;
 use futures::future::BoxFuture;
 use mainstay_backup::supervisor::{self, AuditEvent, AuditListener};
+use mainstay_backup::upkeep::due::PredictedRecovery;
 use mainstay_backup::upkeep::prune::PruneResult;
 use mainstay_backup::{BaseInfo, Error};
 use mainstay_engine::Lsn;
@@ -31,14 +32,19 @@ const SMALL_BASE_BYTES: u64 = 64 << 20;
 /// Maximum time without a message from a replica that takes a base backup.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Chooses the node for the next base backup. `replicas` are the current ones with their applied LSNs. `last` is the node and the
-/// size of the last backup.
+/// Who took the last base backup, and its size.
+struct LastBase {
+    node: NodeId,
+    bytes: u64,
+}
+
+/// Chooses the node for the next base backup. `replicas` are the current ones with their applied LSNs.
 ///
 /// Each node has its own tables, so a backup on another node uploads everything again. That is worse than some load on the primary.
-fn choose_node(primary: NodeId, replicas: &[(NodeId, Lsn)], last: Option<(NodeId, u64)>) -> NodeId {
+fn choose_node(primary: NodeId, replicas: &[(NodeId, Lsn)], last: Option<LastBase>) -> NodeId {
     match last {
-        Some((node, bytes)) if node == primary && bytes > SMALL_BASE_BYTES => primary,
-        Some((node, _)) if replicas.iter().any(|(replica, _)| *replica == node) => node,
+        Some(LastBase { node, bytes }) if node == primary && bytes > SMALL_BASE_BYTES => primary,
+        Some(LastBase { node, .. }) if replicas.iter().any(|(replica, _)| *replica == node) => node,
         _ => replicas.iter().max_by_key(|(_, applied)| applied).map_or(primary, |(node, _)| *node),
     }
 }
@@ -53,7 +59,8 @@ fn replica_for_base(driver: &Driver, committed: Lsn, last: Option<&BaseInfo>) ->
     };
     let members = configuration?.rule.members;
     let replicas: Vec<_> = members.iter().filter_map(|m| Some((m.node, applied(m)?))).collect();
-    let chosen = choose_node(driver.me(), &replicas, last.map(|base| (NodeId(base.node), base.bytes)));
+    let chosen =
+        choose_node(driver.me(), &replicas, last.map(|base| LastBase { node: NodeId(base.node), bytes: base.bytes }));
     members.iter().find(|m| m.node == chosen && chosen != driver.me()).map(|m| m.client_addr.clone())
 }
 
@@ -91,8 +98,9 @@ impl supervisor::SupervisorHost for NodeSupervisorHost<'_> {
         self.session.pruned.notify_one();
     }
 
-    fn prediction(&self) -> Option<(Duration, Duration)> {
-        self.evidence.prediction(self.driver).map(|prediction| (prediction.of_base(), prediction.of_log()))
+    fn prediction(&self) -> Option<PredictedRecovery> {
+        let prediction = self.evidence.prediction(self.driver)?;
+        Some(PredictedRecovery { of_base: prediction.of_base(), of_log: prediction.of_log() })
     }
 
     fn delegate_base(&self) -> BoxFuture<'_, Option<BaseInfo>> {
@@ -151,10 +159,10 @@ mod tests {
     #[test]
     fn the_node_that_took_the_last_base_backup_takes_the_next_one() {
         let replicas = [(NodeId(2), Lsn(90)), (NodeId(3), Lsn(100))];
-        let after = |node, bytes| choose_node(NodeId(1), &replicas, Some((NodeId(node), bytes))).0;
+        let after = |node, bytes| choose_node(NodeId(1), &replicas, Some(LastBase { node: NodeId(node), bytes })).0;
         assert_eq!([1, 2, 3].map(|node| after(node, 5 << 30)), [1, 2, 3]);
         assert_eq!(after(4, 5 << 30), 3, "that node is down or behind");
         assert_eq!([1, 2].map(|node| after(node, 1000)), [3, 2], "a small one leaves the primary");
-        assert_eq!(choose_node(NodeId(1), &[], Some((NodeId(2), 5 << 30))), NodeId(1));
+        assert_eq!(choose_node(NodeId(1), &[], Some(LastBase { node: NodeId(2), bytes: 5 << 30 })), NodeId(1));
     }
 }

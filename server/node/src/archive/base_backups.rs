@@ -140,7 +140,7 @@ impl BaseBackups {
         }
         let gap = Some(self.sessions.status()).filter(|s| s.state == ArchiverState::AtGap).and_then(|s| s.gap);
         let text = "the archive has no gap to accept; create the backup without --accept-gap";
-        gap.map(|(_, last)| last).ok_or_else(|| Failure::new(Code::BadRequest, RetryClass::NeverRetry, text))
+        gap.map(|gap| gap.last).ok_or_else(|| Failure::new(Code::BadRequest, RetryClass::NeverRetry, text))
     }
 
     /// Waits until the archive has continued after a gap, and adds the gap to the result of a base backup.
@@ -160,8 +160,8 @@ impl BaseBackups {
                 return Err(Failure::new(Code::Archive, RetryClass::Indeterminate, text));
             }
         };
-        let (first, last) = status.gap.unwrap_or_default();
-        Ok(v1::CreateBackupProgress { gap_first: first.0, gap_last: last.0, ..made })
+        let gap = status.gap.unwrap_or_default();
+        Ok(v1::CreateBackupProgress { gap_first: gap.first.0, gap_last: gap.last.0, ..made })
     }
 }
 

@@ -16,6 +16,7 @@ use mainstay_backup::upkeep::due::{CHECK_INTERVAL, pause_after_prune};
 use mainstay_backup::upkeep::merge::merge_regularly;
 use mainstay_backup::upkeep::prune::prune;
 use mainstay_backup::upkeep::retention::RetentionPolicy;
+use mainstay_backup::window::LsnRange;
 use mainstay_backup::{BaseInfo, Error, Repository, WriterId};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn, Position};
@@ -60,8 +61,34 @@ pub(super) struct CopyState {
     progress: CopyProgress,
     pub(super) audits: Arc<AuditScheduler>,
     pub(super) test_result: Mutex<Option<TestRestoreResult>>,
-    /// The last errors for the log and for base backups, each with whether the copy has disappeared.
-    errors: Mutex<[Option<(String, bool)>; 2]>,
+    errors: Mutex<CopyErrors>,
+}
+
+/// The last errors of the two parts that are copied side by side. A success clears only the error of its own part.
+#[derive(Debug, Default)]
+struct CopyErrors {
+    log: Option<CopyError>,
+    bases: Option<CopyError>,
+}
+
+impl CopyErrors {
+    /// Returns the error to report. That of the log goes first.
+    fn reported(&self) -> Option<&CopyError> {
+        self.log.as_ref().or(self.bases.as_ref())
+    }
+}
+
+#[derive(Clone, Debug)]
+struct CopyError {
+    text: String,
+    /// Whether the copy has disappeared.
+    is_gone: bool,
+}
+
+impl CopyError {
+    fn of(error: &Error) -> Self {
+        Self { text: error.to_string(), is_gone: matches!(error, Error::RepositoryGone(_)) }
+    }
 }
 
 enum Interruption {
@@ -76,9 +103,15 @@ enum Interruption {
 struct Repair {
     /// When an audit found that loss.
     loss_found: Option<CommitTs>,
-    /// The newest base backup when the copy started over, and when that was.
-    started_over: Option<(Option<BaseInfo>, Instant)>,
+    started_over: Option<FreshStart>,
     has_taken_base: bool,
+}
+
+/// An attempt to copy the newest base backup and its log again.
+struct FreshStart {
+    /// The newest base backup at that time.
+    base: Option<BaseInfo>,
+    at: Instant,
 }
 
 impl Repair {
@@ -93,7 +126,7 @@ impl Repair {
         let was_tried = self
             .started_over
             .as_ref()
-            .is_some_and(|(base, at)| base.as_ref() == newest && at.elapsed() <= scaled(BASES_INTERVAL));
+            .is_some_and(|FreshStart { base, at }| base.as_ref() == newest && at.elapsed() <= scaled(BASES_INTERVAL));
         needs_base && !was_tried
     }
 }
@@ -114,22 +147,26 @@ impl CopyState {
         self.progress.end(self.writer.timeline).map_or(Lsn::ZERO, |end| end.lsn)
     }
 
-    fn gap(&self) -> Option<(Lsn, Lsn)> {
-        self.progress.stats().gaps.last().map(|gap| (gap.first_lsn, gap.last_lsn))
+    fn gap(&self) -> Option<LsnRange> {
+        self.progress.stats().gaps.last().map(|gap| LsnRange { first: gap.first_lsn, last: gap.last_lsn })
     }
 
-    fn note(&self, lane: usize, error: Option<&Error>) {
-        if let Some(last) = self.errors.lock().get_mut(lane) {
-            *last = error.map(|e| (e.to_string(), matches!(e, Error::RepositoryGone(_))));
-        }
+    fn note_log(&self, error: Option<&Error>) {
+        self.errors.lock().log = error.map(CopyError::of);
+    }
+
+    fn note_bases(&self, error: Option<&Error>) {
+        self.errors.lock().bases = error.map(CopyError::of);
     }
 
     pub(super) fn status(&self, url: String) -> CopyStatus {
-        let (error, is_gone) = self.errors.lock().iter().flatten().next().cloned().unzip();
-        let is_gone = is_gone == Some(true);
+        let reported = self.errors.lock().reported().cloned();
+        let is_gone = reported.as_ref().is_some_and(|error| error.is_gone);
+        let error = reported.map(|error| error.text);
         let test_result = self.test_result.lock().clone();
         let end = self.progress.end(self.writer.timeline);
-        CopyStatus { url, end, error, is_gone, gap: self.gap(), audit_status: self.audits.status(), test_result }
+        let gap = self.gap().map(|gap| (gap.first, gap.last));
+        CopyStatus { url, end, error, is_gone, gap, audit_status: self.audits.status(), test_result }
     }
 }
 
@@ -159,7 +196,7 @@ impl CopyTask {
 
     /// Records the result of a duty on the copy. Ignores its error while copying fails, since that error is reported.
     fn note_in_copy(&self, copy_state: &CopyState, duty: Duty, error: Option<&Error>) {
-        if error.is_none() || copy_state.errors.lock().iter().all(Option::is_none) {
+        if error.is_none() || copy_state.errors.lock().reported().is_none() {
             self.session.supervisor.note(duty, error);
         }
     }
@@ -192,7 +229,7 @@ impl CopyTask {
                     }
                 },
                 Err(e) => {
-                    copy_state.note(0, Some(&e));
+                    copy_state.note_log(Some(&e));
                     // This writes `repo.json` again, if only that has disappeared.
                     if matches!(e, Error::RepositoryGone(_)) {
                         copy_state.audits.run(copy_state.end()).await;
@@ -212,9 +249,9 @@ impl CopyTask {
         copy_state: &CopyState,
         repair: &mut Repair,
     ) {
-        repair.started_over = Some((self.session.bases().newest().cloned(), Instant::now()));
+        repair.started_over = Some(FreshStart { base: self.session.bases().newest().cloned(), at: Instant::now() });
         let copied = async { copier.start_over().await.and(copier.copy_log().await) };
-        copy_state.note(0, copied.await.as_ref().err());
+        copy_state.note_log(copied.await.as_ref().err());
         copy_state.audits.run(copy_state.end()).await;
         if copy_state.audits.needs_base()
             && !std::mem::replace(&mut repair.has_taken_base, true)
@@ -229,8 +266,8 @@ impl CopyTask {
             let archived = self.session.archived.get();
             let gap = copy_state.gap();
             let copied = copier.copy_log().await;
-            copy_state.note(0, copied.as_ref().err());
-            if let Some((first, last)) = copy_state.gap().filter(|new| Some(*new) != gap) {
+            copy_state.note_log(copied.as_ref().err());
+            if let Some(LsnRange { first, last }) = copy_state.gap().filter(|new| Some(*new) != gap) {
                 let text = format!(
                     "the copy cannot restore a moment in LSN {first}-{last}, because the first repository no longer had these \
                      records; it continues from a base backup"
@@ -263,7 +300,7 @@ impl CopyTask {
             let before = copy_state.progress.stats().bases;
             if newest != copied || Instant::now() >= next_look {
                 let result = copier.copy_bases().await;
-                copy_state.note(1, result.as_ref().err());
+                copy_state.note_bases(result.as_ref().err());
                 next_look = Instant::now() + scaled(if result.is_ok() { BASES_INTERVAL } else { BASES_RETRY_PAUSE });
                 copied.clone_from(&newest);
             }

@@ -67,8 +67,15 @@ pub(super) fn doubt_about(
 #[derive(Debug, Default)]
 pub(super) struct Doubts {
     open: watch::Sender<Vec<FailoverDoubt>>,
-    /// The answer of this node, and the newest epoch that it covers.
-    own: Mutex<Option<(Epoch, v1::LostTails)>>,
+    own: Mutex<Option<OwnAnswer>>,
+}
+
+/// What this node answers a primary that asks what it has lost.
+#[derive(Debug)]
+struct OwnAnswer {
+    /// The newest epoch that the answer covers.
+    epoch: Epoch,
+    tails: v1::LostTails,
 }
 
 impl Doubts {
@@ -83,21 +90,21 @@ impl Doubts {
     }
 
     pub(super) fn lost_tails(&self) -> Option<v1::LostTails> {
-        self.own.lock().clone().map(|(_, tails)| tails)
+        self.own.lock().as_ref().map(|own| own.tails.clone())
     }
 
     /// Reads what this node has lost, if an epoch has begun since the last call.
     pub(super) async fn read_lost_tails(&self, driver: &Driver, store: &Arc<Store>, acks: &Arc<AckHistory>) {
         // A node saves its tail before it appends a record of the next epoch.
         let applied = store.tree().applied();
-        if self.own.lock().as_ref().is_some_and(|(epoch, _)| *epoch == applied.epoch) {
+        if self.own.lock().as_ref().is_some_and(|own| own.epoch == applied.epoch) {
             return;
         }
         let store = Arc::clone(store);
         let acks = Arc::clone(acks);
         let disk = driver.promise().disk;
         if let Ok(tails) = blocking(move || lost_tails(&store, &acks, disk, applied.ts)).await {
-            *self.own.lock() = Some((applied.epoch, tails));
+            *self.own.lock() = Some(OwnAnswer { epoch: applied.epoch, tails });
         }
     }
 
@@ -173,6 +180,7 @@ fn lost_tails(
             }
         })?;
         answer.oldest_writes_us.extend(oldest_us);
+        // A damaged tail may have had an earlier write, so this answer accounts for no election [I16].
         if damage.is_some() {
             answer.after_us = until.0;
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use mainstay_backup::Repository;
+use mainstay_backup::catalog::end::TimelineEnd;
 use mainstay_backup::evidence::objectives::ObjectiveHistory;
 use mainstay_backup::evidence::objectives::notes::{FailoverDoubt, Note, PredictionBasis};
 use mainstay_backup::evidence::prediction::RecoveryPrediction;
@@ -111,6 +112,7 @@ impl EvidenceCollector {
         let size = self.sessions.current()?.supervisor.size()?;
         let [best, worst] = self.layout.best_and_worst(driver).map(|layout| layout.predict(&speed, size));
         let possible_ms = best?.ms()..worst?.ms();
+        // If the objective lies between the best and the worst case, either verdict could be wrong [I16].
         let is_open = self.state.lock().rto_ms.is_some_and(|ms| possible_ms.contains(&ms));
         let is_awaited = !self.layout.has_asked() && !possible_ms.is_empty();
         worst.filter(|_| !is_open && !is_awaited)
@@ -136,13 +138,17 @@ impl EvidenceCollector {
         let stored = StoredSettings::of(store).await.filter(|stored| stored.timeline == store.identity().timeline.0);
         let moved_us = stored.and_then(|stored| stored.moved_to(repository.address(), store));
         self.recorder().set_used_since(moved_us.unwrap_or(0));
-        let Some((previous, end)) = fence.taken_over_at() else { return };
+        let Some(TimelineEnd { timeline: previous, end }) = fence.taken_over_at() else { return };
         let store = Arc::clone(store);
         let log = Arc::clone(log);
         let find = move || {
             let own = of_store::recoveries(&store).into_iter().find(|r| r.timeline == store.identity().timeline)?;
             let is_survivor = (own.method, own.parent) == (RecoveryMethod::Promotion, previous);
-            store.log().position_at(end.lsn).ok()?.filter(|at| is_survivor && at.chain == end.chain)?;
+            // Only a promoted node that continues the old archive [I14] has all writes since its end, and can account for them.
+            let at = store.log().position_at(end.lsn).ok()??;
+            if !is_survivor || at.chain != end.chain {
+                return None;
+            }
             let write = find_record(&*log, end.lsn, own.kept_lsn, is_client_write).ok()?;
             Some((write.map(|write| write.ts.0), own.kept_until_us))
         };
@@ -161,8 +167,8 @@ impl EvidenceCollector {
         MutexGuard::map(self.state.lock(), |evidence| &mut evidence.recorder)
     }
 
-    /// Prepares the recorder for the active settings.
-    pub(super) fn begin_records(&self, store: &Store, repository: &Repository, (rpo_ms, rto_ms): (u64, u64)) {
+    /// Prepares the recorder for the active settings. An objective of 0 is not set.
+    pub(super) fn begin_records(&self, store: &Store, repository: &Repository, rpo_ms: u64, rto_ms: u64) {
         let address = repository.address().to_owned();
         let mut evidence = self.state.lock();
         if evidence.address != address {
@@ -395,6 +401,7 @@ impl EvidenceCollector {
                 .await
         };
         loop {
+            // The previous primary may still upload its records. The log gives only upper bounds, so it fills just the rest.
             sleep(scaled(HAND_OVER_TIME)).await;
             match prove().await {
                 Ok(proved) => return self.recorder().add(proved),

@@ -42,6 +42,7 @@ impl OwnerSession {
     pub(super) fn exposed(&self, store: &Store, may_read: bool) -> Option<OldestUnarchivedWrite> {
         let acknowledged = self.acks.last(store);
         let exposed = |write| OldestUnarchivedWrite::Write(self.acks.earliest(store, write));
+        // Until the archiver has found the end of the archive, the exposure is unknown [I16].
         let archived = Some(self.archived.get()).filter(|lsn| *lsn > Lsn::ZERO)?;
         let SearchProgress { last, write } = *self.search.lock();
         if let Some(write) = write.filter(|_| last > archived) {
@@ -49,7 +50,10 @@ impl OwnerSession {
         } else if last.max(archived) >= acknowledged {
             return Some(OldestUnarchivedWrite::Nothing);
         }
-        let mut reader = may_read.then(|| store.log().reader(last.max(archived).next()))?.ok()?;
+        if !may_read {
+            return None;
+        }
+        let mut reader = store.log().reader(last.max(archived).next()).ok()?;
         let mut after = None;
         for _ in 0..CHUNKS_MAX {
             let chunk = reader.next(acknowledged, CHUNK_BYTES).ok()??;

@@ -129,10 +129,13 @@ impl KnownLayout {
         let is_failing = session.supervisor.status().last_error.is_some();
         let mut with_problem = Vec::new();
         for (node, answer) in answers.into_iter().flatten().filter(|_| !is_failing) {
-            with_problem.extend(has_problem(&answer).then_some(node));
+            if has_problem(&answer) {
+                with_problem.push(node);
+            }
             let access = RepositoryAccess::of(&answer, earlier.contains(&node));
             let mut known = self.access.lock();
             let known = known.entry(node).or_default();
+            // An answer that reports a problem must not make the prediction better.
             if !(access == RepositoryAccess::Unknown && *known == RepositoryAccess::Lacking) {
                 *known = access;
             }

@@ -23,6 +23,27 @@ const MEASURE_MEMORY: u64 = 64 << 20;
 /// Time between two checks for the oldest moment that can be restored. A prune starts one, too.
 const OLDEST_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// The last attempt to measure the speed of a restore.
+#[derive(Clone, Copy)]
+struct LastMeasurement {
+    /// When the attempt began, in monotonic time.
+    at: Duration,
+    /// The size of a restore at that time.
+    size: RestoreSize,
+}
+
+impl LastMeasurement {
+    /// Whether to measure again. With `is_outgrown`, no known speed fits the current `size`, so the RTO has no prediction.
+    fn is_outdated(self, now: Duration, size: RestoreSize, is_outgrown: bool) -> bool {
+        if !is_outgrown {
+            return now >= self.at + MEASURE_INTERVAL;
+        }
+        now >= self.at + MEASURE_RETRY_PAUSE
+            || size.base_bytes > self.size.base_bytes * 2
+            || size.log_bytes > self.size.log_bytes * 2
+    }
+}
+
 /// Measures the restore speed and finds the oldest restorable moment, until the future is dropped. Only a cluster that
 /// has an RTO needs the speed.
 pub(super) async fn repeat(
@@ -40,16 +61,8 @@ pub(super) async fn repeat(
         let now = store.env().clock.monotonic();
         let size = session.supervisor.size().unwrap_or_default();
         let is_outgrown = evidence.speed().is_none_or(|speed| speed.is_outgrown(size));
-        let is_due = measured.is_none_or(|(at, before): (Duration, RestoreSize)| match is_outgrown {
-            true => {
-                now >= at + MEASURE_RETRY_PAUSE
-                    || size.base_bytes > before.base_bytes * 2
-                    || size.log_bytes > before.log_bytes * 2
-            }
-            false => now >= at + MEASURE_INTERVAL,
-        });
-        if has_rto && is_due {
-            measured = Some((now, size));
+        if has_rto && measured.is_none_or(|last: LastMeasurement| last.is_outdated(now, size, is_outgrown)) {
+            measured = Some(LastMeasurement { at: now, size });
             measure_speed(&evidence, repository, &store).await;
         }
         if now >= next_oldest

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 
 use super::settings::BackupSettings;
 use crate::host::Host;
-pub(super) use claim::{ClaimTask, UploadPermission};
+pub(super) use claim::{ClaimTask, EpochPermission, UploadPermission};
 pub(super) use copy_timelines::CopyTimelines;
 use succession::DataOrigin;
 pub(super) use succession::origin_of;

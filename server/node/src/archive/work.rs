@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::backups::NodeSupervisorHost;
 use super::copy::{CopyState, CopyTask};
-use super::ownership::{ClaimTask, CopyTimelines, UploadPermission};
+use super::ownership::{ClaimTask, CopyTimelines, EpochPermission, UploadPermission};
 use super::{Archive, ArchiveParts, measure, unused_points, writer_id};
 use crate::config::BackupConfig;
 use crate::service::{RoleChecks, Service, is_client_write};
@@ -100,7 +100,8 @@ impl ArchiveTasks<'_> {
             };
             if let Some(repository) = &active.repository {
                 repository.follow_data_format(driver.format());
-                evidence.begin_records(store, repository, settings.objectives());
+                let (rpo_ms, rto_ms) = settings.objectives();
+                evidence.begin_records(store, repository, rpo_ms, rto_ms);
                 let recording =
                     end.run_until_cancelled(evidence.keep_records(driver, store, &service.acks, repository));
                 let copy = CopyTimelines::new(active.copy.clone());
@@ -141,13 +142,13 @@ impl ArchiveTasks<'_> {
     async fn supervise(
         &self,
         repository: &Repository,
-        mut permits: watch::Receiver<Option<(Epoch, UploadPermission)>>,
+        mut permits: watch::Receiver<Option<EpochPermission>>,
         stop: &CancellationToken,
     ) -> ArchiveEnd {
         let mut last = ArchiveEnd::default();
         while !stop.is_cancelled() {
             let given = permits.borrow_and_update().clone();
-            if let Some((epoch, permit)) = given.clone() {
+            if let Some(EpochPermission { epoch, permit }) = given.clone() {
                 let source = self.source(repository, epoch);
                 let end = stop.child_token();
                 let is_allowed = async {
@@ -178,8 +179,9 @@ impl ArchiveTasks<'_> {
 
     fn source(&self, repository: &Repository, epoch: Epoch) -> ArchiveSource {
         let Self { archive, driver, store, .. } = *self;
-        let interval_max =
-            if archive.settings.active().backups.enforce_rpo { ENFORCING_INTERVAL } else { Duration::MAX };
+        let interval = archive.options.interval;
+        let interval =
+            if archive.settings.active().backups.enforce_rpo { interval.min(ENFORCING_INTERVAL) } else { interval };
         let members = Arc::clone(driver);
         let is_only_copy = move || {
             let cluster = members.cluster();
@@ -193,7 +195,7 @@ impl ArchiveTasks<'_> {
             repository: repository.clone(),
             writer: writer_id(driver, store, epoch),
             options: ArchiverOptions {
-                interval: archive.options.interval.min(interval_max),
+                interval,
                 observer: Some(archive.evidence.observer(driver, store, &self.service.acks, repository)),
                 ..archive.options.clone()
             },

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use mainstay_backup::evidence::speed::RestoreTime;
-use mainstay_backup::restore::plan::DownloadEstimate;
+use mainstay_backup::restore::plan::{DownloadEstimate, Rehearsal};
 use mainstay_backup::restore::speed;
 use mainstay_backup::{Repository, RestorePlan};
 use mainstay_status::format::size;
@@ -41,7 +41,7 @@ pub(super) async fn run(
     repository: &Repository,
     plan: RestorePlan,
 ) -> anyhow::Result<RestorePlan> {
-    let (plan, reading) = plan.rehearse(repository).await?;
+    let Rehearsal { plan, estimate: reading } = plan.rehearse(repository).await?;
     let mut report =
         Report { plan: &plan, estimated_download_seconds: reading.time().as_secs_f64(), estimated_seconds: None };
     // The other kinds of restore do not wait until whole tables are written.

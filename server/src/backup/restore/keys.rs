@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use mainstay_backup::restore::Followed;
 use mainstay_backup::{Repository, RestoreOptions, RestorePlan, RestoredKeys, restore_keys};
 use mainstay_client::Metadata;
 use mainstay_engine::value::Value;
@@ -25,7 +26,7 @@ pub(super) async fn restore_and_print(
     options: &RestoreOptions,
     announce: impl FnOnce(&RestorePlan),
 ) -> anyhow::Result<RestorePlan> {
-    let (plan, keys) = restore_keys(repository, plan, data, options).await?;
+    let Followed { plan, restored: keys } = restore_keys(repository, plan, data, options).await?;
     announce(&plan);
     let stop = options.stop.clone();
     let bytes = size::bytes(keys.bytes);

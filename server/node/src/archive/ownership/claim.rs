@@ -44,6 +44,27 @@ pub(in crate::archive) enum UploadPermission {
     Fenced(TimelineId),
 }
 
+/// What this node may upload as the primary of one epoch.
+#[derive(Clone, Debug, PartialEq)]
+pub(in crate::archive) struct EpochPermission {
+    pub epoch: Epoch,
+    pub permit: UploadPermission,
+}
+
+/// What a verdict means for this node.
+struct Consequences {
+    /// Whether the node may lead.
+    claim: Claim,
+    /// Why the node archives nothing.
+    obstacle: Option<String>,
+}
+
+impl Consequences {
+    const fn new(claim: Claim, obstacle: Option<String>) -> Self {
+        Self { claim, obstacle }
+    }
+}
+
 /// Says which other cluster continues the same data, and what to do.
 fn other_cluster(verdict: &Verdict) -> Option<String> {
     const FENCED: &str = "This one is fenced, and confirms nothing as archived";
@@ -80,7 +101,7 @@ pub(in crate::archive) struct ClaimTask<'a> {
     ownership: &'a Ownership,
     copy: &'a CopyTimelines,
     /// What this node may upload, once it has compared its log with the repository.
-    permission: watch::Sender<Option<(Epoch, UploadPermission)>>,
+    permission: watch::Sender<Option<EpochPermission>>,
     driver: &'a Arc<Driver>,
     store: &'a Arc<Store>,
     repository: &'a Repository,
@@ -89,7 +110,7 @@ pub(in crate::archive) struct ClaimTask<'a> {
     /// The timeline that was compared with the copy.
     compared_with_copy: Option<TimelineId>,
     /// The last record of the copy, if the log lacks it.
-    lacks_of_copy: Option<(Epoch, Lsn)>,
+    lacks_of_copy: Option<LogEnd>,
 }
 
 impl<'a> ClaimTask<'a> {
@@ -114,7 +135,7 @@ impl<'a> ClaimTask<'a> {
         }
     }
 
-    pub(in crate::archive) fn permissions(&self) -> watch::Receiver<Option<(Epoch, UploadPermission)>> {
+    pub(in crate::archive) fn permissions(&self) -> watch::Receiver<Option<EpochPermission>> {
         self.permission.subscribe()
     }
 
@@ -132,6 +153,7 @@ impl<'a> ClaimTask<'a> {
             }
             let view = roles.borrow_and_update().clone();
             let in_copy = copy.newer_than(own);
+            // A fence is good for only one epoch, and a deposed primary must not go on to fence its successor.
             let claimed = tokio::select! {
                 claimed = self.claim(&view) => claimed,
                 () = until_role_ends(driver, &view) => continue,
@@ -180,7 +202,7 @@ impl<'a> ClaimTask<'a> {
                 (Verdict::Behind(epoch, _), _) if epoch > led.epoch && !self.ownership.is_ahead_of_log() => {
                     return Ok(None);
                 }
-                (verdict, _) => return Err(self.consequences(&verdict, true).1.unwrap_or_else(|| self.gone())),
+                (verdict, _) => return Err(self.consequences(&verdict, true).obstacle.unwrap_or_else(|| self.gone())),
             }
         }
     }
@@ -204,7 +226,7 @@ impl<'a> ClaimTask<'a> {
         let newer_in_copy = copy.newer_than(store.identity().timeline);
         match (newer_in_copy, self.lacks_of_copy) {
             (Some(newer), _) if !self.claimant.was_current() => return Ok(Verdict::Replaced(newer)),
-            (None, Some((epoch, lsn))) => return Ok(Verdict::Behind(epoch, lsn)),
+            (None, Some(LogEnd { epoch, lsn })) => return Ok(Verdict::Behind(epoch, lsn)),
             _ => {}
         }
         recall(store, RepositoryRole::First(repository)).await;
@@ -252,7 +274,8 @@ impl<'a> ClaimTask<'a> {
     /// Finds what the copy has and the log lacks. A copy that does not answer in time is asked again only if it had more before:
     /// it must not delay anything, and a primary compares it before it copies.
     async fn compare_with_copy(&mut self) {
-        let (own, Some(copy)) = (self.store.identity(), self.copy.repository()) else { return };
+        let own = self.store.identity();
+        let Some(copy) = self.copy.repository() else { return };
         if self.compared_with_copy.replace(own.timeline) != Some(own.timeline) {
             self.lacks_of_copy = None;
         } else if self.lacks_of_copy.is_none() {
@@ -262,33 +285,39 @@ impl<'a> ClaimTask<'a> {
             .await
         {
             Ok(Ok(())) => self.lacks_of_copy = None,
-            Ok(Err(Error::LogBehind { epoch, archived, .. })) => self.lacks_of_copy = Some((epoch, archived)),
+            Ok(Err(Error::LogBehind { epoch, archived, .. })) => {
+                self.lacks_of_copy = Some(LogEnd { epoch, lsn: archived })
+            }
             _ => {}
         }
     }
 
-    /// Returns whether the node may lead, and why it archives nothing.
-    fn consequences(&self, verdict: &Verdict, leads: bool) -> (Claim, Option<String>) {
+    fn consequences(&self, verdict: &Verdict, leads: bool) -> Consequences {
         match verdict {
-            Verdict::Current | Verdict::Waiting(WaitReason::Answer) => (Claim::Undisputed, None),
-            Verdict::Contested => {
-                (Claim::Undisputed, Some("another writer is trying to take over the repository".to_owned()))
-            }
+            Verdict::Current | Verdict::Waiting(WaitReason::Answer) => Consequences::new(Claim::Undisputed, None),
+            Verdict::Contested => Consequences::new(
+                Claim::Undisputed,
+                Some("another writer is trying to take over the repository".to_owned()),
+            ),
             // If this node is the owner, its archiver reports the missing repository.
-            Verdict::Gone => (Claim::Undisputed, (leads && self.claimant.fence().is_none()).then(|| self.gone())),
-            Verdict::Foreign(why) => (Claim::Undisputed, Some(why.clone())),
-            Verdict::Unreadable(why) => (UNANSWERED, Some(why.clone())),
-            Verdict::Replaced(_) => (Claim::Denied(other_cluster(verdict).unwrap_or_default()), None),
+            Verdict::Gone => {
+                Consequences::new(Claim::Undisputed, (leads && self.claimant.fence().is_none()).then(|| self.gone()))
+            }
+            Verdict::Foreign(why) => Consequences::new(Claim::Undisputed, Some(why.clone())),
+            Verdict::Unreadable(why) => Consequences::new(UNANSWERED, Some(why.clone())),
+            Verdict::Replaced(_) => Consequences::new(Claim::Denied(other_cluster(verdict).unwrap_or_default()), None),
             Verdict::Disputed(_)
             | Verdict::Fenced(..)
-            | Verdict::Waiting(WaitReason::Stop(_) | WaitReason::Decision(_)) => (Claim::Disputed, None),
+            | Verdict::Waiting(WaitReason::Stop(_) | WaitReason::Decision(_)) => {
+                Consequences::new(Claim::Disputed, None)
+            }
             Verdict::Waiting(WaitReason::Quiet(other)) => {
                 let why = format!(
                     "this node archives nothing until the cluster whose data it continues has not written to timeline {other} for a \
                      minute, and this node has seen the repository work for 15 s. If that cluster is gone, --take-over ends the wait. If \
                      this node is a clone, restore it with --new-cluster"
                 );
-                (Claim::Disputed, Some(why))
+                Consequences::new(Claim::Disputed, Some(why))
             }
             &Verdict::Behind(epoch, archived) => {
                 let copy =
@@ -303,7 +332,7 @@ impl<'a> ClaimTask<'a> {
                         "{what}, so it archives nothing. Its disk was rolled back, or a copy of it has taken over. {CHOOSE}, which \
                          leaves the archived writes behind"
                     );
-                    return (Claim::Disputed, Some(why));
+                    return Consequences::new(Claim::Disputed, Some(why));
                 }
                 let why = format!(
                     "{what}, so it does not lead. Start the other nodes, if there are any. If none has these writes, a disk was rolled \
@@ -314,7 +343,7 @@ impl<'a> ClaimTask<'a> {
                         "first tries to apply them"
                     }
                 );
-                (Claim::Behind(why), None)
+                Consequences::new(Claim::Behind(why), None)
             }
         }
     }
@@ -322,7 +351,7 @@ impl<'a> ClaimTask<'a> {
     /// Tells the other parts of the node what a verdict means. `error` says why it still has no fence.
     fn publish(&self, view: &RoleView, verdict: Verdict, error: Option<String>) {
         let leads = view.role == RoleName::Primary;
-        let (claim, obstacle) = self.consequences(&verdict, leads);
+        let Consequences { claim, obstacle } = self.consequences(&verdict, leads);
         let permit = match verdict {
             Verdict::Current | Verdict::Disputed(_) | Verdict::Gone => {
                 self.claimant.fence().map(UploadPermission::Owner)
@@ -346,15 +375,18 @@ impl<'a> ClaimTask<'a> {
             s.obstacle = obstacle.or(error);
         });
         self.driver.set_claim(claim);
-        self.permission.send_replace(permit.filter(|_| leads).map(|permit| (view.epoch, permit)));
+        self.permission
+            .send_replace(permit.filter(|_| leads).map(|permit| EpochPermission { epoch: view.epoch, permit }));
     }
 
     /// Reports that the repository has failed. Returns the time until the next attempt.
     fn publish_error(&self, view: &RoleView, error: &Error) -> Duration {
+        // An owner stays the owner during an outage. Its archiver looks for the next fence after each upload [I17].
         if self.claimant.fence().is_some() {
             return LONG_RETRY_PAUSE;
         }
         let ownership = &self.ownership.status;
+        // The repository has shown nothing newer, and only a later request has failed. So the node may lead.
         if self.claimant.is_latest() {
             self.publish(view, Verdict::Current, Some(error.to_string()));
             return if error.is_transient() { RETRY_PAUSE } else { LONG_RETRY_PAUSE };
@@ -364,7 +396,10 @@ impl<'a> ClaimTask<'a> {
         }
         ownership.send_if_modified(|s| {
             let is_news = !s.is_behind && s.is_in_service() != Some(false);
-            is_news.then(|| s.obstacle = Some(unanswered(&error.to_string()))).is_some()
+            if is_news {
+                s.obstacle = Some(unanswered(&error.to_string()));
+            }
+            is_news
         });
         if view.role == RoleName::Replica && self.driver.has_seen_primary() { LONG_RETRY_PAUSE } else { RETRY_PAUSE }
     }

@@ -49,6 +49,13 @@ impl Change {
     }
 }
 
+/// The settings in the data of this node.
+pub(in crate::archive) struct LoadedSettings {
+    stored: Option<StoredSettings>,
+    /// Whether they belong to this cluster, and not to the one whose data it continues.
+    is_own: bool,
+}
+
 /// Applies the cluster's stored settings to this node, and stores this node's settings while it is the primary.
 pub(in crate::archive) struct SettingsTask<'a> {
     pub settings: &'a BackupSettings,
@@ -79,7 +86,7 @@ impl SettingsTask<'_> {
             }
             ownership.mark_unchanged();
             let storing = self.settings.storing.lock().await;
-            if let Some((stored, is_own)) = self.load(store).await.filter(|_| is_primary) {
+            if let Some(LoadedSettings { stored, is_own }) = self.load(store).await.filter(|_| is_primary) {
                 let url = stored.as_ref().and_then(|s| s.values.get(REPOSITORY)).filter(|_| !is_own);
                 if let Some((url, stored)) =
                     url.zip(stored.as_ref()).filter(|_| self.settings.repository().is_none() && !has_told)
@@ -108,8 +115,8 @@ impl SettingsTask<'_> {
         }
     }
 
-    /// Reads the stored settings and uses them. Returns them, and whether they belong to this cluster, unless they cannot be used.
-    pub(in crate::archive) async fn load(&self, store: &Arc<Store>) -> Option<(Option<StoredSettings>, bool)> {
+    /// Reads the stored settings and uses them. Returns `None` if they cannot be used.
+    pub(in crate::archive) async fn load(&self, store: &Arc<Store>) -> Option<LoadedSettings> {
         let Self { driver, service, .. } = *self;
         let own = &self.settings.own;
         let record = read_json::<StoredSettings>(store, KEY).await.ok();
@@ -148,7 +155,7 @@ impl SettingsTask<'_> {
             self.settings.copy().iter().for_each(Repository::expect_existing);
         }
         let is_own = stored.is_some();
-        Some((record, is_own))
+        Some(LoadedSettings { stored: record, is_own })
     }
 
     /// Stores the settings of this node. Returns what that changes, even if it is not committed yet.
