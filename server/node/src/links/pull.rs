@@ -407,7 +407,7 @@ impl Puller {
         let mut effects = PullStats::default();
         if must_store || !changes.is_empty() || !message.conflicts.is_empty() {
             let admission = AdmissionRequest::new(WriteSource::Link, bytes, deadline(None));
-            self.links.service.admit(&[admission]).await.remove(0)?;
+            self.links.service.admit(admission).await?;
             let conflicts = &message.conflicts;
             let is_last = held.is_none();
             let content =

@@ -33,7 +33,7 @@ impl Service {
     /// # Errors
     /// This node is not the primary, or the outcome is unknown.
     pub async fn drop_history(&self) -> Result<Lsn, Failure> {
-        let (_, epoch) = self.until_writable().await?;
+        let epoch = self.until_writable().await?.epoch;
         let store = Arc::clone(self.driver.require_store()?);
         let mut batch = Batch::new();
         batch.put_with(Keyspace::SYSTEM, KEY, &Value::plain(b"")).map_err(mainstay_engine::Error::from)?;

@@ -50,7 +50,7 @@ pub use read::{Entry, EntryArena, ReadOptions, ScanPage, ScanRange};
 pub(crate) use role::RoleChecks;
 pub use watch::{ChangeOperation, RecordChange};
 pub use write::{
-    Abort, Ack, AcknowledgedWrite, AdmissionRequest, AppendedWrite, Operation, Precondition, RejectedWrite,
+    Abort, Ack, AckLevel, AcknowledgedWrite, AdmissionRequest, AppendedWrite, Operation, Precondition, RejectedWrite,
     ScannedRange, TransactionResult, UnacknowledgedWrites, Write, WriteOutcome, WriteSource, deadline, deadline_after,
     put_next_version,
 };

@@ -145,7 +145,7 @@ fn unanswered(headers: &HeaderMap) -> Result<u32, Failure> {
 /// Returns the headers that say where a write is in the log, and how safe it is.
 pub(super) fn position(written: &AcknowledgedWrite) -> [(HeaderName, HeaderValue); 4] {
     let degraded = HeaderValue::from_static(if written.degraded { "true" } else { "false" });
-    let level = HeaderValue::from_static(written.level);
+    let level = HeaderValue::from_static(written.level.as_str());
     [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into()), (ACK, level), (DEGRADED, degraded)]
 }
 

@@ -168,7 +168,7 @@ pub(super) fn written(w: AcknowledgedWrite) -> v1::WriteResponse {
         commit_lsn: w.commit.0,
         epoch: w.position.epoch.0,
         lsn: w.position.lsn.0,
-        level: w.level.to_owned(),
+        level: w.level.as_str().to_owned(),
         degraded: w.degraded,
         commit_ts_us: w.position.ts.0,
         incremented: w.incremented,

@@ -19,6 +19,7 @@ use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_tasks::block_in_place;
 
 use super::read::ON_WORKER;
+use super::write::WritableStore;
 use super::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, Service, TransactionResult};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
@@ -101,7 +102,7 @@ impl Service {
         if !(TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
             return Err(Failure::bad("the time to live of a lease must be from 1 to 9 billion seconds"));
         }
-        let (store, epoch) = self.until_writable().await?;
+        let WritableStore { store, epoch } = self.until_writable().await?;
         // The clients of etcd expect a positive i64.
         let id = if id == 0 { (store.env().rng.next_u64() >> 1).max(1) } else { id };
         // Count the lease before the write. Otherwise, many calls at once could exceed the limit.

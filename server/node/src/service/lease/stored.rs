@@ -86,7 +86,7 @@ pub(super) fn grant(view: &View, batch: &mut Batch, id: u64, Grant { ttl, owner 
 
 /// Adds a native put of a key that is deleted when the lease ends.
 pub(in crate::service) fn put(write: &mut Write, key: &[u8], value: &[u8], id: u64) -> Result<(), LimitError> {
-    write.may_be_lost = false;
+    write.forbid_early_ack();
     let mut metadata = Vec::new();
     EtcdMetadata::next(None, id).write(&mut metadata);
     write.batch.put_with(Keyspace::USER, key, &Value { metadata: &metadata, ..Value::plain(value) })?;

@@ -40,13 +40,22 @@ impl ReadThreadPermits {
         Arc::clone(&self.short).acquire_many_owned(weight as u32).await.ok()
     }
 
-    /// Waits for a thread for the next attempt of a read, and returns its budget. A read needs at most two such attempts.
-    pub(in crate::service) async fn after(&self, overrun: Overrun) -> (Option<OwnedSemaphorePermit>, ReadBudget) {
+    /// Waits for a thread for the next attempt of a read. A read needs at most two such attempts.
+    pub(in crate::service) async fn after(&self, overrun: Overrun) -> ReadThread {
         match overrun {
-            Overrun::Disk(missed) => (self.short(missed.bytes).await, SHORT),
-            _ => (Arc::clone(&self.long).acquire_owned().await.ok(), ReadBudget::UNLIMITED),
+            Overrun::Disk(missed) => ReadThread { _permit: self.short(missed.bytes).await, budget: SHORT },
+            _ => {
+                ReadThread { _permit: Arc::clone(&self.long).acquire_owned().await.ok(), budget: ReadBudget::UNLIMITED }
+            }
         }
     }
+}
+
+/// The right to block a thread with one attempt of a read, until it is dropped.
+#[derive(Debug)]
+pub(in crate::service) struct ReadThread {
+    _permit: Option<OwnedSemaphorePermit>,
+    pub(in crate::service) budget: ReadBudget,
 }
 
 impl Service {
@@ -71,10 +80,12 @@ impl Service {
         mut read: impl Fn(&Self) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         loop {
-            let ((permit, budget), service) = (self.read_threads.after(overrun).await, self.clone());
+            let thread = self.read_threads.after(overrun).await;
+            let budget = thread.budget;
+            let service = self.clone();
             let attempt = blocking(move || {
                 // The read continues if the client cancels the call.
-                let _permit = permit;
+                let _thread = thread;
                 let result = match budget {
                     ReadBudget::UNLIMITED => Ok(service.large_reads.run(|| read(&service))),
                     budget => budget.run(|| read(&service)),

@@ -2,6 +2,16 @@
 //!
 //! Writes get their stamps with the lock that orders them, so stamps grow with the log. A cluster that never had a link writes
 //! its batches as they are. The module `links` pulls and merges the stamped values.
+//!
+//! The write path calls [`StampState`] in these places:
+//!
+//! | when | method | why |
+//! |---|---|---|
+//! | admission | `until_started` | A write must not use the origin until the linked clusters have confirmed the log. |
+//! | admission | `check_joined` | A joining cluster does not have all data yet. |
+//! | a plain put or delete | `stamp_without_reading` | Its stamp needs only the time, so it needs no transaction. |
+//! | a transaction | `stamp` | A range delete needs a tombstone for each key, which takes a read. |
+//! | an increment | `clock` | Each origin adds to its own part of the number. |
 
 mod apply;
 pub(crate) mod encoding;

@@ -12,6 +12,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
+use mainstay_proto::typed::Level;
 use mainstay_tasks::block_in_place;
 use tokio::time::{Instant, Sleep};
 
@@ -22,13 +23,39 @@ use crate::service::{Ack, AppendedWrite, Code, Failure, RetryClass, RoleChecks, 
 /// Maximum time before its deadline at which a write stops waiting for an archive that cannot protect it yet.
 const REASON_MARGIN_MAX: Duration = Duration::from_millis(250);
 
+/// What a write has reached when it is acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AckLevel {
+    /// The primary's disk. A failover may lose the write.
+    Local,
+    /// What the mode of the cluster asks for.
+    Committed,
+    /// Enough nodes, so that no failover loses the write.
+    Replicated,
+    /// The repository.
+    Archived,
+}
+
+impl AckLevel {
+    /// The name in the protocols.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Local => Level::Local.as_str(),
+            Self::Committed => Level::Committed.as_str(),
+            Self::Replicated => Level::Replicated.as_str(),
+            Self::Archived => Level::Archived.as_str(),
+        }
+    }
+}
+
 /// An acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcknowledgedWrite {
     /// Position of the record in the log.
     pub position: Position,
-    /// Name of the fulfilled [`Ack`].
-    pub level: &'static str,
+    /// What the write has reached. With `max_lag`, that can be less than the requested [`Ack`].
+    pub level: AckLevel,
     /// The commit LSN at the time of the acknowledgement, but at most the LSN of this write.
     pub commit: Lsn,
     /// Whether the cluster runs with fewer copies than configured.
@@ -93,7 +120,7 @@ impl<T> UnacknowledgedWrites<T> {
             let epoch = first.epoch;
             // The watermark stays at zero in the other modes. Then waiting for it would only cost time.
             let early = self.service.driver.acknowledged();
-            let may_be_early = first.may_be_lost && early.get() > Lsn::ZERO;
+            let may_be_early = first.terms.may_be_lost && early.get() > Lsn::ZERO;
             self.waits.take_if(|waits| waits.epoch != epoch);
             let waits = self.waits.get_or_insert_with(|| {
                 let driver = Arc::clone(&self.service.driver);
@@ -129,11 +156,11 @@ impl<T> UnacknowledgedWrites<T> {
         let now = Instant::now();
         let at = service.level(ack);
         let early = service.driver.acknowledged().get();
-        let is_reached = |w: &AppendedWrite| w.position.lsn <= at || w.may_be_lost && w.position.lsn <= early;
+        let is_reached = |w: &AppendedWrite| w.position.lsn <= at || w.terms.may_be_lost && w.position.lsn <= early;
         let reached = self.writes.iter().take_while(|(_, w)| is_reached(w)).count();
-        let level = |w: &AppendedWrite| if w.position.lsn <= at { ack } else { Ack::Local };
         let acknowledged = self.writes.drain(..reached).map(|(tag, w)| {
-            let level = level(&w);
+            // An early acknowledgement must not name a level that the write has not reached [I1].
+            let level = if w.position.lsn <= at { w.terms.level() } else { AckLevel::Local };
             (tag, service.acknowledged(w, level))
         });
         let mut decided: Vec<_> = acknowledged.collect();
@@ -165,7 +192,7 @@ pub(super) fn indeterminate_failure(position: &Position, why: &str) -> Failure {
 
 impl Service {
     pub(super) async fn until_acknowledged(&self, write: AppendedWrite) -> WriteOutcome {
-        let mut waiting = UnacknowledgedWrites::new(self.clone(), write.ack);
+        let mut waiting = UnacknowledgedWrites::new(self.clone(), write.terms.ack);
         waiting.push((), write);
         loop {
             if let Some(((), outcome)) = waiting.next().await.pop() {
@@ -270,7 +297,7 @@ impl Service {
         }
     }
 
-    fn acknowledged(&self, write: AppendedWrite, ack: Ack) -> WriteOutcome {
+    fn acknowledged(&self, write: AppendedWrite, level: AckLevel) -> WriteOutcome {
         let commit = self.level(Ack::Committed).min(write.position.lsn);
         if !self.is_in_log(&write) {
             return Err(indeterminate_failure(&write.position, "another node became the primary"));
@@ -280,7 +307,7 @@ impl Service {
         }
         let degraded = self.driver.cluster().is_degraded;
         let OperationResults { incremented, skipped } = write.results;
-        Ok(AcknowledgedWrite { position: write.position, level: ack.as_str(), commit, degraded, incremented, skipped })
+        Ok(AcknowledgedWrite { position: write.position, level, commit, degraded, incremented, skipped })
     }
 
     /// Checks that the log still contains this record. If another node became the primary, the watermark may have

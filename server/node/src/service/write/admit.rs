@@ -1,7 +1,7 @@
 //! Admission: every check that comes before a write or a transaction, and every wait that holds it back.
 //!
-//! A failure here always means that nothing was written \[I1\]. To add a check, add it to [`Service::admit`], and say in
-//! [`WriteSource`] whom it applies to.
+//! Admission comes before the log, so a failure here always means that nothing was written \[I1\]. To add a wait, add it to
+//! [`Service::until_admissible`], and a check to [`Service::check_after_waits`]. Say in [`WriteSource`] whom it applies to.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -126,6 +126,13 @@ impl AdmissionRequest {
     }
 }
 
+/// The store of a primary that accepts writes, and its epoch.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::service) struct WritableStore<'a> {
+    pub(in crate::service) store: &'a Store,
+    pub(in crate::service) epoch: Epoch,
+}
+
 /// The permission to append a write now. If the holder waits first, it must call [`Service::confirm`].
 #[derive(Debug)]
 pub(crate) struct AdmissionTicket<'a> {
@@ -229,44 +236,65 @@ impl Service {
         self.limits.has_base.send_replace(has_base);
     }
 
+    /// Waits until this node can append a write.
+    pub(crate) async fn admit(&self, request: AdmissionRequest) -> Result<AdmissionTicket<'_>, Failure> {
+        let mut reserved = [Ok(self.limits.reserve(&request, &self.arrivals)?)];
+        let writable = self.until_admissible(&[request], &mut reserved).await;
+        let [permits] = reserved;
+        self.ticket(request, permits, &writable, Instant::now())
+    }
+
     /// Waits until this node can append some writes. They wait together, and each has its own result.
-    pub(crate) async fn admit(&self, requests: &[AdmissionRequest]) -> Vec<Result<AdmissionTicket<'_>, Failure>> {
+    pub(super) async fn admit_all(&self, requests: &[AdmissionRequest]) -> Vec<Result<AdmissionTicket<'_>, Failure>> {
         let mut reserved: Vec<_> =
-            requests.iter().map(|admission| self.limits.reserve(admission, &self.arrivals)).collect();
+            requests.iter().map(|request| self.limits.reserve(request, &self.arrivals)).collect();
         if reserved.iter().all(Result::is_err) {
             return reserved.into_iter().filter_map(Result::err).map(Err).collect();
         }
-        let ready = async {
-            let (store, mut epoch) = self.until_writable().await?;
-            if requests.iter().any(|admission| admission.source == WriteSource::Client) {
-                self.stamps.until_started(store).await?;
-            }
-            if store.is_pacing() {
-                Box::pin(self.until_compaction_allows(store, requests, &mut reserved)).await;
-                // A switchover may have begun meanwhile.
-                epoch = self.until_writable().await?.1;
-            }
-            let bytes = |applies: fn(WriteSource) -> bool| -> usize {
-                requests
-                    .iter()
-                    .zip(&reserved)
-                    .filter(|(d, r)| r.is_ok() && applies(d.source))
-                    .map(|(d, _)| d.bytes)
-                    .sum()
-            };
-            self.until_replicas_allow(epoch, bytes(WriteSource::waits_for_replicas)).await?;
-            self.until_archive_allows(store, epoch, bytes(WriteSource::waits_for_archive)).await?;
-            Ok((store, epoch))
-        };
-        let ready: Result<_, Failure> = ready.await;
+        let writable = self.until_admissible(requests, &mut reserved).await;
         let now = Instant::now();
-        let decide = |(admission, permits): (&AdmissionRequest, Result<WritePermits, Failure>)| {
-            let permits = permits?;
-            let (store, epoch) = ready.clone()?;
-            let ticket = AdmissionTicket { store, epoch, admission: *admission, permits };
-            self.check_after_waits(&ticket, now).map(|()| ticket)
+        requests.iter().zip(reserved).map(|(request, permits)| self.ticket(*request, permits, &writable, now)).collect()
+    }
+
+    /// Has all waits of the admission. A failure applies to all writes. Only compaction refuses single ones, in `reserved`.
+    async fn until_admissible(
+        &self,
+        requests: &[AdmissionRequest],
+        reserved: &mut [Result<WritePermits, Failure>],
+    ) -> Result<WritableStore<'_>, Failure> {
+        let WritableStore { store, mut epoch } = self.until_writable().await?;
+        if requests.iter().any(|admission| admission.source == WriteSource::Client) {
+            self.stamps.until_started(store).await?;
+        }
+        if store.is_pacing() {
+            Box::pin(self.until_compaction_allows(store, requests, reserved)).await;
+            // A switchover may have begun meanwhile.
+            epoch = self.until_writable().await?.epoch;
+        }
+        let bytes = |applies: fn(WriteSource) -> bool| -> usize {
+            let counted =
+                requests.iter().zip(&*reserved).filter(|(request, permits)| permits.is_ok() && applies(request.source));
+            counted.map(|(request, _)| request.bytes).sum()
         };
-        requests.iter().zip(reserved).map(decide).collect()
+        self.until_replicas_allow(epoch, bytes(WriteSource::waits_for_replicas)).await?;
+        self.until_archive_allows(store, epoch, bytes(WriteSource::waits_for_archive)).await?;
+        Ok(WritableStore { store, epoch })
+    }
+
+    /// Decides about one write after the waits. Its own failure comes before the one that all writes share.
+    #[inline]
+    fn ticket<'a>(
+        &self,
+        admission: AdmissionRequest,
+        permits: Result<WritePermits, Failure>,
+        writable: &Result<WritableStore<'a>, Failure>,
+        now: Instant,
+    ) -> Result<AdmissionTicket<'a>, Failure> {
+        let permits = permits?;
+        let WritableStore { store, epoch } = writable.clone()?;
+        let ticket = AdmissionTicket { store, epoch, admission, permits };
+        self.check_after_waits(&ticket, now)?;
+        Ok(ticket)
     }
 
     /// Checks that a write may still be appended after it has waited for the disk. The append itself checks the epoch.
@@ -280,8 +308,8 @@ impl Service {
         if admission.deadline <= now {
             return Err(timed_out());
         }
-        // Even a write that changes nothing answers from the data, for example when a condition fails.
-        // A repeated write only gets its first answer again.
+        // A cluster that joins a linked one has incomplete data. Even a write that changes nothing answers from that data, for
+        // example when a condition fails. A repeated write may pass, because it only gets its first answer again.
         if admission.source == WriteSource::Client
             && let Err(joining) = self.stamps.check_joined(|| store.view())
             && !session::is_in_log(store, *epoch, admission.id)
@@ -293,7 +321,7 @@ impl Service {
 
     /// Returns the store and the epoch if this node is the primary. Waits while it hands over to another node. The failure then
     /// names the new primary, so the client can send the write there.
-    pub(in crate::service) async fn until_writable(&self) -> Result<(&Store, Epoch), Failure> {
+    pub(in crate::service) async fn until_writable(&self) -> Result<WritableStore<'_>, Failure> {
         if self.driver.role().borrow().is_handing_over {
             let mut role = self.driver.role();
             let decided = role.wait_for(|r| !r.is_handing_over && r.role != RoleName::Candidate && r.primary.is_some());
@@ -304,7 +332,7 @@ impl Service {
             return Err(Failure::not_ready("the primary waits until the next one has caught up; try again shortly"));
         }
         let (store, epoch, _) = self.driver.require_primary()?;
-        Ok((store, epoch))
+        Ok(WritableStore { store, epoch })
     }
 
     /// Waits until flush and compaction have room for these writes. Refuses those that add data if that takes too long.
@@ -405,7 +433,9 @@ mod tests {
             store.tree().flush_all().unwrap();
         }
         let refusals = async |requests: &[AdmissionRequest]| {
-            Vec::from_iter(node.service.admit(requests).await.into_iter().map(|a| a.err().map(|f| (f.code, f.class))))
+            Vec::from_iter(
+                node.service.admit_all(requests).await.into_iter().map(|a| a.err().map(|f| (f.code, f.class))),
+            )
         };
         let [small, large] =
             [100, 16 << 20].map(|bytes| AdmissionRequest::new(WriteSource::Client, bytes, deadline(None)));

@@ -8,12 +8,12 @@ use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position, expiry};
 
-use super::RejectedWrite;
 use super::acknowledge::indeterminate_failure;
 use super::ranges::RangeChecker;
 use super::request::{OperationResults, Precondition};
 use super::session::{self, AttemptKind};
 use super::transaction::etcd_field;
+use super::{EpochLsn, ExecutedWrite, RejectedWrite};
 use crate::service::metadata::PortableMetadata;
 use crate::service::stamps::{StampClock, add_part};
 use crate::service::system_keys::SystemKey;
@@ -28,6 +28,13 @@ const REWRITE_OVERHEAD: usize = 24;
 /// First byte of the key in the system keyspace that has the [`OperationResults`] of a session's last write.
 const RESULTS: u8 = SystemKey::Increments as u8;
 
+/// What the transaction of a write has found.
+struct Decision {
+    /// The record of an earlier attempt. With one, the transaction appends nothing.
+    earlier: Option<Position>,
+    results: OperationResults,
+}
+
 impl Service {
     /// Appends a write that reads first, unless an earlier attempt has appended it.
     pub(super) fn append_as_transaction(
@@ -36,28 +43,32 @@ impl Service {
         epoch: Epoch,
         write: &Write,
         attempt: AttemptKind,
-    ) -> Result<(Position, OperationResults), RejectedWrite> {
+    ) -> Result<ExecutedWrite, RejectedWrite> {
         let mut ranges = RangeChecker::prepare(store, epoch, write)?;
         let absent_at = rewritten_keys_absent_at(store, write);
         let done = self.decide_and_append(store, epoch, write.id, |newest, batch| {
             if attempt == AttemptKind::Unknown
                 && let Some(position) = session::earlier_attempt(newest, write.id, write.unanswered)?
             {
-                return Ok((Some(position), earlier_results(newest, write, &position)?));
+                return Ok(Decision { earlier: Some(position), results: earlier_results(newest, write, &position)? });
             }
             check_conditions(newest, write, &mut ranges)?;
+            // Linked clusters keep an increment apart from the number, so that concurrent increments add up.
             let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
-            Ok((None, execute(newest, write, absent_at, clock, store.session_expiry(newest.time()), batch)?))
+            let results = execute(newest, write, absent_at, clock, store.session_expiry(newest.time()), batch)?;
+            Ok(Decision { earlier: None, results })
         })?;
-        let mut depends_on = Some((epoch, done.depends_on));
+        let mut depends_on = Some(EpochLsn { epoch, lsn: done.depends_on });
         // The data may allow the write later, when a delayed attempt arrives. The lock of the session keeps that out until now.
         if write.unanswered > 0 && write.id.session != 0 && done.result.as_ref().is_err_and(Failure::depends_on_data) {
             let fence = store.append_as(session::fence(write.id, write.unanswered), epoch, &Batch::new(), &[]);
-            depends_on = Some((epoch, fence.map_err(|e| self.append_failed(e))?.lsn));
+            let fence = fence.map_err(|e| self.append_failed(e))?;
+            depends_on = Some(EpochLsn { epoch, lsn: fence.lsn });
         }
-        let (earlier, results) = done.result.map_err(|failure| RejectedWrite { failure, depends_on })?;
+        let Decision { earlier, results } = done.result.map_err(|failure| RejectedWrite { failure, depends_on })?;
         let empty = || Failure::bad("the write contains no operation");
-        Ok((done.position.or(earlier).ok_or_else(empty)?, results))
+        let position = done.position.or(earlier).ok_or_else(empty)?;
+        Ok(ExecutedWrite { position, results })
     }
 }
 

@@ -1,13 +1,17 @@
-//! Continues a write that needs more than an async worker may read.
+//! Runs a write on its async worker, and continues it if it needs more than a worker may read.
 //!
-//! Threads first fetch the blocks of its keys side by side, and the write then runs again with them. If that is not enough, as for
+//! Threads then fetch the blocks of its keys side by side, and the write runs again with them. If that is not enough, as for
 //! a range, it runs on a thread. An attempt that has exceeded its budget has appended nothing, so repeating it is safe.
+//!
+//! This loop keeps async workers from waiting for a disk. `Store::transact` has a loop of its own inside each attempt, which keeps
+//! the lock that orders all writes from being held during a disk read.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use mainstay_engine::batch::Keyspace;
+use mainstay_engine::store::WriteGroup;
 use mainstay_engine::table::{Overrun, Prefetch, ReadBudget};
 use mainstay_engine::tree::View;
 use mainstay_tasks::{block_in_place, blocking, spawn_blocking};
@@ -43,14 +47,14 @@ impl Default for FetchPool {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct FetchedBlocks {
+struct FetchedBlocks {
     prefetch: Prefetch,
     memory: Vec<OwnedSemaphorePermit>,
 }
 
 impl FetchPool {
     /// Reads the blocks of these keys of users, until the deadline at most. It ignores errors, because the write meets them again.
-    pub(super) async fn fetch(&self, view: View, mut keys: Vec<&[u8]>, deadline: Instant) -> FetchedBlocks {
+    async fn fetch(&self, view: View, mut keys: Vec<&[u8]>, deadline: Instant) -> FetchedBlocks {
         // Neighbors often share a block.
         keys.sort_unstable();
         keys.dedup();
@@ -117,25 +121,75 @@ pub(in crate::service) fn attempt_within<T, E>(
     result
 }
 
-impl Service {
-    /// Repeats an attempt to append with a growing budget, until that is enough.
-    pub(super) async fn attempt_with<T, E: From<Failure>>(
-        &self,
-        ticket: &AdmissionTicket<'_>,
-        blocks: &mut FetchedBlocks,
-        mut attempt: impl FnMut() -> Result<T, E>,
+/// The keys of users that some writes read, and how long their fetch may take.
+pub(super) struct KeysToFetch<'a> {
+    pub(super) keys: Vec<&'a [u8]>,
+    pub(super) deadline: Instant,
+}
+
+/// Runs the attempts of writes that were admitted together: within the budget of this worker, or else again after a fetch.
+pub(super) struct Attempts<'a> {
+    service: &'a Service,
+    /// Shared by the writes that need no fetch, so that they wake the log writer only once.
+    group: Option<WriteGroup<'a>>,
+    /// Set once a write has exceeded the budget. That one fetch also serves all later writes.
+    fetched: Option<FetchedBlocks>,
+}
+
+impl<'a> Attempts<'a> {
+    pub(super) const fn new(service: &'a Service) -> Self {
+        Self { service, group: None, fetched: None }
+    }
+
+    /// Runs `attempt` until it ends within its budget. `to_fetch` returns the keys of this write and of all later ones.
+    #[inline]
+    pub(super) async fn run<'k, T, E: From<Failure>>(
+        &mut self,
+        ticket: &AdmissionTicket<'a>,
+        to_fetch: impl FnOnce() -> KeysToFetch<'k>,
+        mut attempt: impl FnMut(&mut WriteGroup<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
-        let mut run = |budget| blocks.prefetch.serve(|| attempt_within(budget, &mut attempt));
-        self.confirm(ticket).await?;
+        if self.fetched.is_none() {
+            let group = self.group.get_or_insert_with(|| ticket.store.group());
+            // This blocks only if the log's buffers are full.
+            if let Ok(result) = attempt_within(ON_WORKER, || attempt(group)) {
+                return result;
+            }
+            // The records before this write must not wait for its disk reads.
+            group.release();
+        }
+        // In a box, because each write would otherwise need the memory for this rare wait.
+        Box::pin(self.fetch_and_retry(ticket, to_fetch, attempt)).await
+    }
+
+    /// Fetches the keys unless an earlier write has done so. Then repeats the attempt with a growing budget, until that is enough.
+    async fn fetch_and_retry<'k, T, E: From<Failure>>(
+        &mut self,
+        ticket: &AdmissionTicket<'a>,
+        to_fetch: impl FnOnce() -> KeysToFetch<'k>,
+        mut attempt: impl FnMut(&mut WriteGroup<'_>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let service = self.service;
+        let pool = &service.fetch_pool;
+        let blocks = match &mut self.fetched {
+            Some(blocks) => blocks,
+            unset @ None => {
+                let KeysToFetch { keys, deadline } = to_fetch();
+                unset.insert(pool.fetch(ticket.store.view(), keys, deadline).await)
+            }
+        };
+        // Each attempt gets a group of its own, because a wait may follow it.
+        let mut run = |budget| blocks.prefetch.serve(|| attempt_within(budget, || attempt(&mut ticket.store.group())));
+        service.confirm(ticket).await?;
         let mut overrun = match run(ON_WORKER) {
             Ok(result) => return result,
             Err(overrun) => overrun,
         };
         loop {
-            let thread = timeout_at(ticket.admission.deadline, self.fetch_pool.threads.after(overrun));
-            let (_thread, budget) = thread.await.map_err(|_| timed_out())?;
-            self.confirm(ticket).await?;
-            match block_in_place(|| run(budget)) {
+            let thread = timeout_at(ticket.admission.deadline, pool.threads.after(overrun));
+            let thread = thread.await.map_err(|_| timed_out())?;
+            service.confirm(ticket).await?;
+            match block_in_place(|| run(thread.budget)) {
                 Ok(result) => return result,
                 Err(next) => overrun = next,
             }

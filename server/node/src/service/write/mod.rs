@@ -2,7 +2,9 @@
 //!
 //! This file has these steps from top to bottom. `admit` has all checks and waits that come before the log, `execute` the writes
 //! that read first, `fetch` their waits for the disk, and `acknowledge` the wait for the commit. If the outcome is unknown, the client
-//! gets an `Indeterminate` failure, never another one \[I1\].
+//! gets an `Indeterminate` failure, never another one: it must not believe that a write in the log was not executed \[I1\].
+//!
+//! The calls of `stamps` serve linked clusters, and change nothing in a cluster that never had a link. That module lists them.
 
 mod ack_history;
 mod acknowledge;
@@ -19,26 +21,38 @@ mod session;
 mod transaction;
 
 use mainstay_engine::store::WriteGroup;
-use mainstay_engine::tree::View;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use tokio::time::Instant;
 
-use super::read::ON_WORKER;
 use super::{Failure, RetryClass, Service};
 pub(crate) use ack_history::AckHistory;
-pub use acknowledge::{AcknowledgedWrite, UnacknowledgedWrites, WriteOutcome};
+pub use acknowledge::{AckLevel, AcknowledgedWrite, UnacknowledgedWrites, WriteOutcome};
 pub(crate) use admit::ArchiveState;
-pub(super) use admit::WriteLimits;
 pub use admit::{AdmissionRequest, WriteSource};
 use admit::{AdmissionTicket, WritePermits};
+pub(super) use admit::{WritableStore, WriteLimits};
+use fetch::{Attempts, KeysToFetch};
 pub(super) use fetch::{FetchPool, attempt_within};
 pub(super) use range_deletes::RangeDeleteReporter;
 pub use ranges::ScannedRange;
-use request::OperationResults;
 pub use request::{Ack, Operation, Precondition, Write, deadline, deadline_after};
+use request::{AckTerms, OperationResults};
 use session::AttemptKind;
 pub(super) use session::RecentSessions;
 pub use transaction::{Abort, TransactionResult, put_next_version};
+
+/// The record of a write, and what its operations return.
+#[derive(Debug)]
+struct ExecutedWrite {
+    position: Position,
+    results: OperationResults,
+}
+
+impl ExecutedWrite {
+    fn without_results(position: Position) -> Self {
+        Self { position, results: OperationResults::default() }
+    }
+}
 
 /// A write that is in the log, but was not acknowledged yet.
 #[derive(Debug)]
@@ -48,19 +62,21 @@ pub struct AppendedWrite {
     epoch: Epoch,
     deadline: Instant,
     results: OperationResults,
-    ack: Ack,
-    /// Whether mode `async` with `max_lag` may acknowledge the write before its commit.
-    may_be_lost: bool,
-    /// Whether the client waits until no failover can lose the write.
-    waits_for_replicas: bool,
+    terms: AckTerms,
     permits: WritePermits,
 }
 
 impl AppendedWrite {
+    fn new(ticket: AdmissionTicket<'_>, executed: ExecutedWrite, terms: AckTerms) -> Self {
+        let AdmissionTicket { epoch, admission, permits, .. } = ticket;
+        let ExecutedWrite { position, results } = executed;
+        Self { position, epoch, deadline: admission.deadline, results, terms, permits }
+    }
+
     /// Whether the write waits only for its commit. Then [`UnacknowledgedWrites`] can serve it together with others.
     #[must_use]
     pub fn waits_only_for_commit(&self) -> bool {
-        self.ack == Ack::Committed && !self.waits_for_replicas
+        self.terms.level() == AckLevel::Committed
     }
 }
 
@@ -69,7 +85,14 @@ impl AppendedWrite {
 pub struct RejectedWrite {
     failure: Failure,
     /// The last record that may have caused the rejection, and the epoch in which this node read it.
-    depends_on: Option<(Epoch, Lsn)>,
+    depends_on: Option<EpochLsn>,
+}
+
+/// An LSN in the log of one epoch. A later epoch may give that LSN to another record, so the order compares the epochs first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct EpochLsn {
+    epoch: Epoch,
+    lsn: Lsn,
 }
 
 impl From<Failure> for RejectedWrite {
@@ -90,17 +113,32 @@ impl Service {
     /// # Errors
     /// The class of the failure is `Indeterminate` if the write may have been executed.
     pub async fn write(&self, write: Write) -> WriteOutcome {
-        let appended = self.append(vec![write]).await.remove(0);
+        let appended = self.append_one(write).await;
         self.outcome(appended).await
     }
 
-    /// Admits writes and appends them to the log, in their order. Returns a result for each.
+    /// Admits a write and appends it to the log.
+    ///
+    /// # Errors
+    /// The write was not appended. [`Service::outcome`] says when that is final.
+    pub async fn append_one(&self, write: Write) -> Result<AppendedWrite, RejectedWrite> {
+        let ticket = self.admit(write.admission_request()).await?;
+        let mut attempts = Attempts::new(self);
+        let to_fetch = || keys_to_fetch(&write, &[], &[]);
+        let executed = attempts.run(&ticket, to_fetch, |group| self.append_once(&ticket, group, &write)).await?;
+        Ok(self.appended(&write, ticket, executed))
+    }
+
+    /// Admits writes together, and appends them to the log in their order. Returns a result for each.
     pub async fn append(&self, writes: Vec<Write>) -> Vec<Result<AppendedWrite, RejectedWrite>> {
         let requests: Vec<_> = writes.iter().map(Write::admission_request).collect();
-        let mut left = writes.iter().zip(self.admit(&requests).await);
+        let mut tickets = self.admit_all(&requests).await.into_iter();
         let mut results = Vec::with_capacity(writes.len());
-        let mut group = None;
-        while let Some((write, ticket)) = left.next() {
+        let mut writes = writes.iter();
+        let mut attempts = Attempts::new(self);
+        while let Some(write) = writes.next()
+            && let Some(ticket) = tickets.next()
+        {
             let ticket = match ticket {
                 Ok(ticket) => ticket,
                 Err(failure) => {
@@ -108,45 +146,9 @@ impl Service {
                     continue;
                 }
             };
-            // This blocks only if the log's buffers are full.
-            let group = group.get_or_insert_with(|| ticket.store.group());
-            match attempt_within(ON_WORKER, || self.append_once(&ticket, group, write)) {
-                Ok(done) => results.push(done.map(|done| self.appended(write, ticket, done))),
-                Err(_) => {
-                    group.release();
-                    let view = ticket.store.view();
-                    let rest = std::iter::once((write, Ok(ticket))).chain(&mut left).collect();
-                    results.extend(Box::pin(self.fetch_and_append(view, rest)).await);
-                }
-            }
-        }
-        results
-    }
-
-    /// Fetches the keys that some writes read, all together, and then appends the writes in their order.
-    async fn fetch_and_append(
-        &self,
-        view: View,
-        writes: Vec<(&Write, Result<AdmissionTicket<'_>, Failure>)>,
-    ) -> Vec<Result<AppendedWrite, RejectedWrite>> {
-        let mut keys = Vec::new();
-        let mut deadline = Instant::now();
-        for (write, ticket) in &writes {
-            if let Ok(ticket) = ticket {
-                keys.extend(write.read_keys());
-                deadline = deadline.max(ticket.admission.deadline);
-            }
-        }
-        let mut blocks = self.fetch_pool.fetch(view, keys, deadline).await;
-        let mut results = Vec::with_capacity(writes.len());
-        for (write, ticket) in writes {
-            let append = async {
-                let ticket = ticket?;
-                let attempt = || self.append_once(&ticket, &mut ticket.store.group(), write);
-                let done = self.attempt_with(&ticket, &mut blocks, attempt).await?;
-                Ok(self.appended(write, ticket, done))
-            };
-            results.push(append.await);
+            let to_fetch = || keys_to_fetch(write, writes.as_slice(), tickets.as_slice());
+            let executed = attempts.run(&ticket, to_fetch, |group| self.append_once(&ticket, group, write)).await;
+            results.push(executed.map(|executed| self.appended(write, ticket, executed)));
         }
         results
     }
@@ -157,14 +159,14 @@ impl Service {
         &AdmissionTicket { store, epoch, .. }: &AdmissionTicket<'_>,
         group: &mut WriteGroup<'_>,
         write: &Write,
-    ) -> Result<(Position, OperationResults), RejectedWrite> {
+    ) -> Result<ExecutedWrite, RejectedWrite> {
         self.sessions.append(epoch, write.id, |attempt| {
             // A plain put or delete reads nothing. Without links, its batch goes into the log as it is.
             if attempt == AttemptKind::First && write.conditions.is_empty() && !write.has_results() {
                 let stamped = |now| self.stamps.stamp_without_reading(epoch, &write.batch, now);
                 let appended = group.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))?;
                 if let Some(position) = appended {
-                    return Ok((position, OperationResults::default()));
+                    return Ok(ExecutedWrite::without_results(position));
                 }
             }
             // A transaction may take a while.
@@ -173,27 +175,11 @@ impl Service {
         })
     }
 
-    fn appended(
-        &self,
-        write: &Write,
-        ticket: AdmissionTicket<'_>,
-        (position, results): (Position, OperationResults),
-    ) -> AppendedWrite {
-        let AdmissionTicket { epoch, admission, permits, .. } = ticket;
+    fn appended(&self, write: &Write, ticket: AdmissionTicket<'_>, executed: ExecutedWrite) -> AppendedWrite {
         if let Some(caller) = &write.range_deleter {
-            self.report_range_delete_once_committed(caller, epoch, position.lsn);
+            self.report_range_delete_once_committed(caller, ticket.epoch, executed.position.lsn);
         }
-        let Write { ack, may_be_lost, waits_for_replicas, .. } = *write;
-        AppendedWrite {
-            position,
-            epoch,
-            deadline: admission.deadline,
-            results,
-            ack,
-            may_be_lost,
-            waits_for_replicas,
-            permits,
-        }
+        AppendedWrite::new(ticket, executed, write.terms)
     }
 
     /// Waits until the outcome of a write is known and final.
@@ -203,30 +189,40 @@ impl Service {
     pub async fn outcome(&self, appended: Result<AppendedWrite, RejectedWrite>) -> WriteOutcome {
         let mut write = match appended {
             Ok(write) => write,
-            // An unknown outcome must not be replaced by a failure that says "not executed" [I1].
-            Err(RejectedWrite { failure, depends_on: Some((epoch, lsn)) })
-                if failure.class != RetryClass::Indeterminate =>
-            {
-                self.until_final(epoch, lsn).await?;
+            // A refusal reveals the records that have caused it, so it waits for their commit [I2]. That wait can fail with
+            // "not executed", which must not replace an unknown outcome [I1].
+            Err(RejectedWrite { failure, depends_on: Some(read) }) if failure.class != RetryClass::Indeterminate => {
+                self.until_final(read.epoch, read.lsn).await?;
                 return Err(failure);
             }
             Err(rejected) => return Err(rejected.failure),
         };
-        let epoch = write.epoch;
-        let deadline = write.deadline;
+        let AppendedWrite { epoch, deadline, .. } = write;
         // The write gives back its memory with its commit, but counts as waiting until it is archived.
         let archive_wait = write.permits.archive_wait.take();
-        let waits_for_replicas = write.waits_for_replicas;
-        if waits_for_replicas {
+        if write.terms.waits_for_replicas {
             self.until_replicated(&write).await?;
         }
-        let mut written = self.until_acknowledged(write).await?;
-        if waits_for_replicas && archive_wait.is_none() {
-            written.level = "replicated";
-        }
+        let written = self.until_acknowledged(write).await?;
         if archive_wait.is_some() {
             self.until_archived(&written.position, epoch, deadline).await?;
         }
         Ok(written)
     }
+}
+
+/// Returns the keys that a write reads, together with those of the later writes that have a ticket.
+fn keys_to_fetch<'a>(
+    first: &'a Write,
+    later: &'a [Write],
+    tickets: &[Result<AdmissionTicket<'_>, Failure>],
+) -> KeysToFetch<'a> {
+    let mut all = KeysToFetch { keys: first.read_keys().collect(), deadline: first.deadline };
+    for (write, ticket) in later.iter().zip(tickets) {
+        if ticket.is_ok() {
+            all.keys.extend(write.read_keys());
+            all.deadline = all.deadline.max(write.deadline);
+        }
+    }
+    all
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::ranges::ScannedRange;
-use super::{AdmissionRequest, WriteSource};
+use super::{AckLevel, AdmissionRequest, WriteSource};
 use crate::service::metadata::PortableMetadata;
 use crate::service::traffic::OperationKeys;
 use crate::service::{Failure, lease};
@@ -35,12 +35,27 @@ pub enum Ack {
     Archived,
 }
 
-impl Ack {
-    pub(super) const fn as_str(self) -> &'static str {
-        match self {
-            Ack::Committed => "committed",
-            Ack::Local => "local",
-            Ack::Archived => "archived",
+/// Everything that decides when a write is acknowledged.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct AckTerms {
+    pub(super) ack: Ack,
+    /// Whether mode `async` with `max_lag` may acknowledge before the commit. Locks and users must survive a failover.
+    pub(super) may_be_lost: bool,
+    /// Whether the client waits until no failover can lose the write, in every mode.
+    pub(super) waits_for_replicas: bool,
+}
+
+impl AckTerms {
+    /// The write waits for its commit, also in mode `async` with `max_lag`.
+    pub(super) const COMMIT: Self = Self { ack: Ack::Committed, may_be_lost: false, waits_for_replicas: false };
+
+    /// Returns the level of a write that has waited for all that its client has requested.
+    pub(super) const fn level(self) -> AckLevel {
+        match self.ack {
+            Ack::Local => AckLevel::Local,
+            Ack::Committed if self.waits_for_replicas => AckLevel::Replicated,
+            Ack::Committed => AckLevel::Committed,
+            Ack::Archived => AckLevel::Archived,
         }
     }
 }
@@ -136,13 +151,9 @@ pub struct Write {
     pub(super) increments: Vec<(Vec<u8>, i64)>,
     pub(super) rewrites: Vec<Rewrite>,
     rewritten: Vec<u8>,
-    pub(super) ack: Ack,
-    /// Whether mode `async` with `max_lag` may acknowledge before the commit. Locks and users must survive a failover.
-    pub(in crate::service) may_be_lost: bool,
-    /// Whether the client waits until no failover can lose the write, in every mode.
-    pub(super) waits_for_replicas: bool,
+    pub(super) terms: AckTerms,
     /// When the client stops waiting. The write is not executed after that.
-    deadline: Instant,
+    pub(super) deadline: Instant,
     pub(super) id: WriteId,
     pub(super) unanswered: u32,
     /// Set if the write deletes a range: who has sent it.
@@ -162,9 +173,7 @@ impl Write {
             increments: Vec::new(),
             rewrites: Vec::new(),
             rewritten: Vec::new(),
-            ack,
-            may_be_lost: ack == Ack::Committed,
-            waits_for_replicas: false,
+            terms: AckTerms { ack, may_be_lost: ack == Ack::Committed, waits_for_replicas: false },
             deadline,
             id,
             unanswered: 0,
@@ -190,9 +199,13 @@ impl Write {
 
     /// Lets the acknowledgement wait until no failover can lose the write.
     pub fn wait_for_replicas(&mut self) {
-        self.ack = if self.ack == Ack::Local { Ack::Committed } else { self.ack };
-        self.may_be_lost = false;
-        self.waits_for_replicas = true;
+        let ack = if self.terms.ack == Ack::Local { Ack::Committed } else { self.terms.ack };
+        self.terms = AckTerms { ack, may_be_lost: false, waits_for_replicas: true };
+    }
+
+    /// Keeps mode `async` with `max_lag` from acknowledging the write before its commit.
+    pub(in crate::service) const fn forbid_early_ack(&mut self) {
+        self.terms.may_be_lost = false;
     }
 
     /// Says how many earlier attempts of this write may still be on their way. If the data refuses this one, they are never executed.
@@ -209,7 +222,7 @@ impl Write {
     pub(crate) fn of_users(batch: Batch) -> Self {
         let write = Self::new(Vec::new(), Ack::Committed, deadline(None), WriteId::default());
         // A revoked token must not return with a failover.
-        Self { source: WriteSource::Users, batch, may_be_lost: false, ..write }
+        Self { source: WriteSource::Users, batch, terms: AckTerms::COMMIT, ..write }
     }
 
     /// Also replaces a system key. The write fails with `LEASE_GONE` if that no longer has this version.
@@ -260,7 +273,7 @@ impl Write {
         let increments = self.increments.iter().map(|(key, _)| key.len());
         let bytes = self.batch.encoded_len() + rewrites.chain(increments).sum::<usize>();
         let mut admission = AdmissionRequest::new(self.source, bytes, self.deadline);
-        admission.needs_archive = self.ack == Ack::Archived;
+        admission.needs_archive = self.terms.ack == Ack::Archived;
         admission.is_empty = self.batch.is_empty() && !self.has_results();
         admission.only_deletes = self.only_deletes;
         admission.id = self.id;

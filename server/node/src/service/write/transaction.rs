@@ -2,19 +2,23 @@
 //!
 //! The newest state includes records that are not committed yet, so transactions on one key do not wait for each other. But
 //! no client may learn of such a record \[I2\]: a result or a refusal leaves only when all that it depends on is committed.
+//!
+//! In the node, a *transaction* is always such a function. Three things are built on it: a write with conditions or increments
+//! (`execute.rs`), etcd's `Txn` request, and the commit of a client library's transaction, which is one write with conditions.
 
 use mainstay_engine::batch::{Batch, Keyspace, LimitError};
 use mainstay_engine::codec::Malformed;
-use mainstay_engine::store::{Newest, Store, Transacted, WriteId};
+use mainstay_engine::store::{Newest, Store, Transacted, WriteGroup, WriteId};
 use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn, expiry};
 
+use super::ExecutedWrite;
 use super::admit::{AdmissionRequest, AdmissionTicket};
-use super::fetch::attempt_within;
-use super::request::OperationResults;
+use super::fetch::{Attempts, KeysToFetch};
+use super::request::AckTerms;
 use crate::service::metadata::EtcdMetadata;
-use crate::service::read::{CONFIRM_TIMEOUT, ON_WORKER};
-use crate::service::{Ack, AppendedWrite, Failure, ReadOptions, RoleChecks, Service, lease};
+use crate::service::read::CONFIRM_TIMEOUT;
+use crate::service::{AppendedWrite, Failure, ReadOptions, RoleChecks, Service, lease};
 
 /// Why the function of a transaction has stopped. Nothing is written.
 #[derive(Debug)]
@@ -106,39 +110,24 @@ impl Service {
         keys: impl FnOnce() -> Vec<&'a [u8]>,
         mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
     ) -> Result<TransactionResult<T>, E> {
-        let ticket = self.admit(&[admission]).await.remove(0)?;
-        let (AdmissionTicket { store, epoch, .. }, deadline) = (&ticket, admission.deadline);
-        // `view` makes the result depend on the whole log, so the LSN is committed before a client learns of it.
-        let mut attempt = || {
-            self.decide_and_append(store, *epoch, WriteId::default(), |newest, batch| {
-                Ok((decide(newest, batch)?, newest.view().lsn()))
+        let ticket = self.admit(admission).await?;
+        let AdmissionTicket { store, epoch, .. } = ticket;
+        let to_fetch = || KeysToFetch { keys: keys(), deadline: admission.deadline };
+        let attempt = |_: &mut WriteGroup<'_>| {
+            self.decide_and_append(store, epoch, WriteId::default(), |newest, batch| {
+                let result = decide(newest, batch)?;
+                // `view` makes the result depend on the whole log, so the LSN is committed before a client learns of it.
+                Ok(TransactionResult { result, lsn: newest.view().lsn(), epoch })
             })
         };
-        let done = if let Ok(done) = attempt_within(ON_WORKER, &mut attempt) {
-            done?
-        } else {
-            let mut blocks = Box::pin(self.fetch_pool.fetch(store.view(), keys(), deadline)).await;
-            Box::pin(self.attempt_with(&ticket, &mut blocks, attempt)).await?
+        let done = Attempts::new(self).run(&ticket, to_fetch, attempt).await?;
+        let Some(position) = done.position else {
+            self.until_final(epoch, done.depends_on).await?;
+            return done.result;
         };
-        let AdmissionTicket { epoch, permits, .. } = ticket;
-        match done.position {
-            Some(position) => {
-                let appended = AppendedWrite {
-                    position,
-                    epoch,
-                    deadline,
-                    results: OperationResults::default(),
-                    may_be_lost: false,
-                    waits_for_replicas: false,
-                    ack: Ack::Committed,
-                    permits,
-                };
-                self.until_acknowledged(appended).await?;
-            }
-            None => self.until_final(epoch, done.depends_on).await?,
-        }
-        let (result, read_at) = done.result?;
-        Ok(TransactionResult { result, lsn: done.position.map_or(read_at, |p| p.lsn), epoch })
+        let appended = AppendedWrite::new(ticket, ExecutedWrite::without_results(position), AckTerms::COMMIT);
+        self.until_acknowledged(appended).await?;
+        Ok(TransactionResult { lsn: position.lsn, ..done.result? })
     }
 
     /// Runs a transaction without waiting for its commit.
