@@ -11,7 +11,7 @@ use mainstay_tasks::blocking;
 
 use super::Node;
 use crate::events::Kind;
-use crate::service::{Failure, ReadOptions, RoleChecks, Service};
+use crate::service::{Failure, ReadOptions, RoleChecks, count_expiring};
 
 /// Maximum number of expiring keys that are counted.
 const COUNT_MAX: usize = 1_000_000;
@@ -33,7 +33,7 @@ impl Node {
         let read = Arc::clone(store);
         let offset_ms = status(&self.driver).ok_or_else(Failure::epoch_ended)?.offset_ms;
         let skipped = Duration::from_millis(offset_ms.min(0).unsigned_abs());
-        let expiring = blocking(move || Service::count_expiring(&read, skipped, COUNT_MAX)).await?;
+        let expiring = blocking(move || count_expiring(&read, skipped, COUNT_MAX)).await?;
         if !dry_run {
             let extension = self.service.prolong_sessions(store, epoch, skipped).await?;
             self.driver.correct_time();

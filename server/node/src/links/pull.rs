@@ -134,7 +134,7 @@ impl Puller {
     /// Reads the state of this cluster again. Returns whether it still has the same origin.
     fn refresh(&mut self) -> Result<bool, Failure> {
         let own = block_in_place(|| stored::get::<LinkState>(&self.store.view(), &STATE));
-        let own = own.map_err(|e| self.links.service.read_failed(e))?.ok_or_else(removed)?;
+        let own = own.map_err(Failure::of_read)?.ok_or_else(removed)?;
         Ok(std::mem::replace(&mut self.own, own).origin == self.own.origin)
     }
 
@@ -189,7 +189,7 @@ impl Puller {
         });
         let Some(start) = compare_from.or_else(|| self.check_from.clone()) else { return Ok(None) };
         let pending = block_in_place(|| compare::request_page(&self.items, self.store.view(), start));
-        Ok(Some(self.pending_page.insert(pending.map_err(|e| self.links.service.read_failed(e))?).digests.clone()))
+        Ok(Some(self.pending_page.insert(pending.map_err(Failure::of_read)?).digests.clone()))
     }
 
     /// Whether the puller can take another message.
@@ -361,7 +361,7 @@ impl Puller {
             .ok_or_else(|| Failure::bad("the other cluster has sent a page without a request"))?;
         let mut theirs: BTreeMap<_, _> = changes.into_iter().map(|change| (change.key, change.item)).collect();
         let compared = block_in_place(|| pending.complete(&self.items, &self.store.view(), page, &mut theirs));
-        let compared = compared.map_err(|e| self.links.service.read_failed(e))?;
+        let compared = compared.map_err(Failure::of_read)?;
         if at.compare_from.is_some() {
             at.compare_from = (!page.end.is_empty()).then(|| Bytes::copy_from_slice(&page.end));
         } else if page.end.is_empty() {
@@ -440,7 +440,7 @@ impl Puller {
                 additions.write(&mut batch)?;
                 Ok(((!batch.is_empty()).then_some(batch), ()))
             });
-            self.appended = self.appended.max(done.map_err(|e| self.links.service.append_failed(e))?.depends_on);
+            self.appended = self.appended.max(done.map_err(Failure::of_append)?.depends_on);
         }
         Ok(())
     }
@@ -475,7 +475,7 @@ impl Puller {
                     effects,
                 );
             }
-            done => done.map_err(|e| self.links.service.append_failed(e))?,
+            done => done.map_err(Failure::of_append)?,
         };
         effects.add(done.result.ok_or_else(removed)?);
         // If nothing has changed, that may be due to records of another link, which are not committed yet.

@@ -366,7 +366,7 @@ impl Call<'_> {
             self.send_changes(view.lsn()).await?;
         }
         let answer = block_in_place(|| compare::answer(&self.items, &view, digests));
-        let (page, items) = answer.map_err(|e| self.links.service.read_failed(e))?;
+        let (page, items) = answer.map_err(Failure::of_read)?;
         self.send(FollowResponse { page: Some(page), items, ..Default::default() }).await
     }
 

@@ -39,7 +39,7 @@ impl Service {
         batch.put_with(Keyspace::SYSTEM, KEY, &Value::plain(b"")).map_err(mainstay_engine::Error::from)?;
         // Deletes may have used up their part of the reserve.
         let appended = block_in_place(|| store.append_urgent(epoch, &batch));
-        let lsn = appended.map_err(|e| self.append_failed(e))?.lsn;
+        let lsn = appended.map_err(Failure::of_append)?.lsn;
         let is_committed = tokio::select! {
             biased;
             () = self.driver.until_role_ends(epoch) => false,

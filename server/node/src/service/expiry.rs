@@ -3,25 +3,41 @@
 //!
 //! Each of these loops needs a task of its own. They block their task while they read, and no delete may wait for the reads of others.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::expiry::{Expiry, INDEX, IndexSweep, SCANS_PER_PASS, index_key, indexed_key};
 use mainstay_engine::store::Store;
 use mainstay_engine::{Epoch, KeyRange, Lsn, Result};
+use mainstay_replication::driver::Driver;
 use mainstay_tasks::{block_in_place, periodic};
+use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
+use super::RoleChecks;
+use super::read::commit_time;
 use super::stamps::mark_expired;
 use super::system_keys::SystemKey;
-use super::{RoleChecks, Service};
 
 /// Time between two scans of the index.
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Service {
+/// The background work that removes expired keys and stale index entries.
+#[derive(Debug)]
+pub(super) struct ExpiryWorker {
+    driver: Arc<Driver>,
+    /// Is notified when keys are due whose deletes must read the disk.
+    due_on_disk: Notify,
+}
+
+impl ExpiryWorker {
+    pub(super) fn new(driver: Arc<Driver>) -> Self {
+        Self { driver, due_on_disk: Notify::new() }
+    }
+
     /// Deletes the expired keys that are in memory whenever this node is the primary, until `end` is canceled.
-    pub async fn delete_expired_keys(self, end: CancellationToken) {
+    pub(super) async fn delete_in_memory(&self, end: CancellationToken) {
         let mut expiry = Expiry::in_memory();
         let mut failures = 0;
         let mut skipped_at = None;
@@ -33,14 +49,14 @@ impl Service {
             }
             self.due_on_disk.notify_one();
             // If their deletes are late, reads must not be the first to notice. A long scan would have to start again.
-            if let Some(time) = skipped_at.replace(self.now()) {
-                end.run_until_cancelled(self.commit_time(time)).await;
+            if let Some(time) = skipped_at.replace(self.driver.cluster_time()) {
+                end.run_until_cancelled(commit_time(&self.driver, time)).await;
             }
         }
     }
 
-    /// Deletes the keys that [`Self::delete_expired_keys`] has skipped, until `end` is canceled.
-    pub async fn delete_expired_keys_on_disk(self, end: CancellationToken) {
+    /// Deletes the keys that [`Self::delete_in_memory`] has skipped, until `end` is canceled.
+    pub(super) async fn delete_on_disk(&self, end: CancellationToken) {
         let mut expiry = Expiry::default();
         let mut failures = 0;
         loop {
@@ -56,7 +72,7 @@ impl Service {
     }
 
     /// Removes stale entries from the indexes whenever this node is the primary, until `end` is canceled.
-    pub async fn sweep_indexes(self, end: CancellationToken) {
+    pub(super) async fn sweep_indexes(&self, end: CancellationToken) {
         let mut sweeps = [SystemKey::Expiry, SystemKey::LeaseKey].map(|kind| IndexSweep::new(kind as u8));
         while end.run_until_cancelled(periodic::wait(SCAN_INTERVAL)).await.is_some() {
             let Ok((store, epoch, _)) = self.driver.require_primary() else { continue };
@@ -89,26 +105,6 @@ impl Service {
         }
     }
 
-    /// Counts the keys that expire if the time moves forward by `skipped`, up to `max`. Reads from the disk.
-    pub(crate) fn count_expiring(store: &Store, skipped: Duration, max: usize) -> Result<usize> {
-        let view = store.view();
-        let now = store.time().0;
-        let then = now.saturating_add(u64::try_from(skipped.as_micros()).unwrap_or(u64::MAX));
-        let mut count = 0;
-        for entry in view.scan(
-            Keyspace::SYSTEM,
-            KeyRange::decode(&index_key(INDEX, now, b""), &index_key(INDEX, then, b"")),
-            false,
-        ) {
-            let entry = entry?;
-            count += usize::from(!view.changed_after(entry.lsn, Keyspace::USER, &indexed_key(&entry)?)?);
-            if count == max {
-                break;
-            }
-        }
-        Ok(count)
-    }
-
     /// Deletes what is due if this node is the primary. `failures` counts the calls in a row that have failed.
     async fn delete_due(&self, expiry: &mut Expiry, failures: &mut u32, end: &CancellationToken) {
         let deleted = match self.driver.require_primary() {
@@ -121,10 +117,30 @@ impl Service {
         };
         *failures = if deleted.is_ok() { 0 } else { failures.saturating_add(1) };
         // A single failure is normal when another node becomes the primary.
-        if let (Err(e), 2) = (deleted, failures) {
+        if let Err(e) = deleted
+            && *failures == 2
+        {
             tracing::warn!(error = %e, "cannot delete expired keys; trying again until it succeeds");
         }
     }
+}
+
+/// Counts the keys that expire if the time moves forward by `skipped`, up to `max`. Reads from the disk.
+pub(crate) fn count_expiring(store: &Store, skipped: Duration, max: usize) -> Result<usize> {
+    let view = store.view();
+    let now = store.time().0;
+    let then = now.saturating_add(u64::try_from(skipped.as_micros()).unwrap_or(u64::MAX));
+    let mut count = 0;
+    for entry in
+        view.scan(Keyspace::SYSTEM, KeyRange::between(&index_key(INDEX, now, b""), &index_key(INDEX, then, b"")), false)
+    {
+        let entry = entry?;
+        count += usize::from(!view.changed_after(entry.lsn, Keyspace::USER, &indexed_key(&entry)?)?);
+        if count == max {
+            break;
+        }
+    }
+    Ok(count)
 }
 
 async fn delete_all_due(store: &Store, epoch: Epoch, expiry: &mut Expiry) -> Result<()> {
@@ -184,7 +200,7 @@ mod tests {
         let _stop = end.clone().drop_guard();
         tokio::spawn(service.clone().delete_expired_keys(end.clone()));
         // That task skips the keys that have expired before its first scan.
-        soon("the first scan", service.due_on_disk.notified()).await;
+        soon("the first scan", service.expiry.due_on_disk.notified()).await;
         let stall = node.fs.stall_reads();
         node.skip_time(2 * HOUR);
         tokio::spawn(service.clone().delete_expired_keys_on_disk(end.clone()));

@@ -2,6 +2,8 @@
 //!
 //! Messages must not contain keys or values, because they end up in logs.
 
+use mainstay_engine::error::without_advice;
+use mainstay_engine::table::parse_table_name;
 use mainstay_engine::{Error, Lsn};
 use mainstay_proto::typed::ErrorReason;
 
@@ -115,6 +117,23 @@ impl Failure {
         Self::new(Code::Overloaded, RetryClass::NotExecuted, message)
     }
 
+    /// Converts the error of a read. The store has noted any damage by itself.
+    pub(crate) fn of_read(e: Error) -> Self {
+        let table = match &e {
+            Error::Corruption { path, .. } | Error::Io { path, .. } => path.file_name().and_then(|n| n.to_str()),
+            _ => None,
+        };
+        if table.and_then(parse_table_name).is_some() { table_failure(&e) } else { e.into() }
+    }
+
+    /// Converts the error of an append or a transaction, which may also have read.
+    pub(crate) fn of_append(e: Error) -> Self {
+        match e {
+            Error::Record(_) => Self::epoch_ended(),
+            e => Self::of_read(e),
+        }
+    }
+
     pub(crate) fn not_ready(message: impl Into<String>) -> Self {
         Self::new(Code::NotReady, RetryClass::NotExecuted, message)
     }
@@ -125,6 +144,20 @@ impl Failure {
 
     pub(crate) fn bad(message: impl Into<String>) -> Self {
         Self::new(Code::BadRequest, RetryClass::NeverRetry, message)
+    }
+}
+
+/// Returns the failure for an error while reading a table. Even for a write it is never indeterminate, because a write
+/// reads tables only to check its conditions.
+fn table_failure(e: &Error) -> Failure {
+    let text = e.to_string();
+    match e {
+        Error::Corruption { .. } => Failure::new(Code::Corruption, RetryClass::NeverRetry, without_advice(&text)),
+        // The table is not on this machine yet; see `mainstay_backup::restore::remote`.
+        Error::Io { source, .. } if source.kind() == std::io::ErrorKind::NotConnected => {
+            Failure::new(Code::NotFetched, RetryClass::NotExecuted, text)
+        }
+        _ => Failure::new(Code::ReadFailed, RetryClass::NotExecuted, text),
     }
 }
 
@@ -162,6 +195,9 @@ impl From<Error> for Failure {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+    use std::path::Path;
+
     use mainstay_engine::error::ErrorClass;
 
     use super::*;
@@ -178,14 +214,14 @@ mod tests {
     /// If the engine does not know the outcome of a write, the client must not be told that the write failed.
     #[test]
     fn a_failure_has_the_class_that_the_engine_gave_it() {
-        let io = || std::io::Error::other("disk");
+        let io = || io::Error::other("disk");
         let all = [
             Error::Indeterminate { lsn: Lsn(7), why: String::new() },
             Error::Overloaded { outstanding: 1, bytes: 1 },
             Error::DiskFull { path: "x".into(), kept_back: None },
-            Error::io("create", std::path::Path::new("x"), std::io::Error::from_raw_os_error(24)),
+            Error::io("create", Path::new("x"), io::Error::from_raw_os_error(24)),
             Error::Stopped(String::new()),
-            Error::io("write", std::path::Path::new("x"), io()),
+            Error::io("write", Path::new("x"), io()),
             Error::Malformed(mainstay_engine::codec::Malformed("x")),
         ];
         for e in all {
@@ -199,5 +235,19 @@ mod tests {
             };
             assert!(same, "{text}: {class:?}, but the engine's class is {engine:?}");
         }
+    }
+
+    #[test]
+    fn an_error_while_reading_a_table_names_the_table_and_is_never_indeterminate() {
+        let path = Path::new("tables").join("0000000000000000000000000000002a.table");
+        for (number, says) in [(5, "Input/output error"), (24, "Too many open files"), (12, "Cannot allocate memory")] {
+            let f = table_failure(&Error::io("read", &path, io::Error::from_raw_os_error(number)));
+            assert_eq!((f.code, f.class), (Code::ReadFailed, RetryClass::NotExecuted), "{f}");
+            assert!(f.message.contains(says) && f.message.contains("2a.table"), "{f}");
+            assert!(f.code.advice().is_some());
+        }
+        let f = table_failure(&Error::corruption(&path, 7, None, "torn"));
+        assert_eq!((f.code, f.class), (Code::Corruption, RetryClass::NeverRetry), "{f}");
+        assert!(f.message.ends_with("torn"), "{f}");
     }
 }

@@ -79,7 +79,7 @@ impl Service {
             let (view, _) = self.committed_view(ReadOptions::default(), None).await?;
             self.reply_budget.until_few().await;
             let found = block_in_place(|| self.large_reads.run(|| read(&view, start, end, query, &trace)));
-            found.map_err(|e| self.read_failed(e))
+            found.map_err(Failure::of_read)
         };
         let result = result.await;
         trace.end(result.as_ref().err().map(|f| f.code));

@@ -1,6 +1,9 @@
 //! Executes the operations on keys, independently of the protocol.
 //!
 //! It relies on the replication driver to know whether this node is the primary.
+//!
+//! [`ServiceParts`] lists the parts, each of which owns its state. A method of [`Service`] is an entry for the modules above, or
+//! combines several parts.
 
 mod drop_history;
 mod expiry;
@@ -21,16 +24,15 @@ pub mod watch;
 mod write;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use mainstay_engine::Lsn;
-use mainstay_engine::log::Slot;
+use mainstay_engine::store::Store;
 use mainstay_engine::table::LargeReads;
-use mainstay_engine::watermark::{Closed, Watermark};
+use mainstay_engine::watermark::Watermark;
 use mainstay_replication::driver::Driver;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
 use crate::events::EventLog;
@@ -38,6 +40,7 @@ use crate::metrics::{Metrics, RequestKind};
 use crate::net::{IncompleteRequests, ReplyBudget};
 use traffic::{Execution, RequestCount};
 
+pub(crate) use expiry::count_expiring;
 pub use failure::{Code, CurrentValue, Failure, RetryClass};
 pub use history::{HISTORY_VALUE_BYTES, HistoryQuery, KeyChange, KeyHistory};
 pub use lease::{
@@ -46,7 +49,7 @@ pub use lease::{
 pub use mainstay_backup::author::is_client_write;
 pub use mainstay_engine::batch::prefix_end;
 pub(crate) use read::{DISK_READS_MAX, MaybeOverdue, not_arrived};
-pub use read::{Entry, EntryArena, ReadOptions, ScanPage, ScanRange};
+pub use read::{Entry, EntryArena, ReadOptions, ScanPage, ScanRange, check_range_not_torn};
 pub(crate) use role::RoleChecks;
 pub use watch::{ChangeOperation, RecordChange};
 pub use write::{
@@ -60,10 +63,6 @@ pub(crate) use write::{AckHistory, ArchiveState};
 const TAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a client has to take the results of a scan or a watch, which a program may process slowly.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of open scans. Each needs a thread while it waits for its client, and other work needs these threads, too.
-const SCANS_MAX: usize = 256;
-/// Maximum number of requests that read on a thread because they need too many steps for an async worker.
-const LONG_READS_MAX: usize = 8;
 /// One read at a time may load a large value for each this many bytes of the memory limit. It needs up to three copies.
 const MEMORY_PER_LARGE_READ: u64 = 128 << 20;
 
@@ -79,37 +78,29 @@ impl std::ops::Deref for Service {
     }
 }
 
-/// What the clones of a [`Service`] share.
+/// What the clones of a [`Service`] share. The fields of each part are private to its module.
 #[derive(Debug)]
 pub struct ServiceParts {
     driver: Arc<Driver>,
-    archived: Watermark,
+
+    writes: write::WriteState,
+    archive: write::ArchiveGate,
     pub(crate) acks: Arc<AckHistory>,
-    /// Ends the pause of the archiver when a request waits for it.
-    upload_now: Arc<Notify>,
-    limits: Arc<write::WriteLimits>,
-    sessions: Arc<write::RecentSessions>,
-    range_deletes: Mutex<write::RangeDeleteReporter>,
-    leases: Arc<lease::LeaseTimers>,
-    scans: Arc<Semaphore>,
-    read_threads: read::ReadThreadPermits,
-    stalled_reads: read::StalledReads,
-    /// A lease could end while its renewal waits for one of the other threads.
-    renewal_threads: read::ReadThreadPermits,
-    /// Is notified when keys are due whose deletes must read the disk.
-    due_on_disk: Notify,
+    stamps: stamps::StampState,
+
+    reads: read::ReadState,
     /// Every long read runs within these permits.
     pub(crate) large_reads: LargeReads,
-    fetch_pool: write::FetchPool,
+    feed: Arc<watch::WatchFeed>,
+    log_retention: watch::LogRetention,
+
+    leases: lease::LeaseKeeper,
+    expiry: expiry::ExpiryWorker,
+
     arrivals: IncompleteRequests,
     reply_budget: ReplyBudget,
     streams: ReplyBudget,
-    feed: Arc<watch::WatchFeed>,
-    /// Retains the log for watches that start in the past.
-    retained: Arc<Mutex<Option<Slot>>>,
-    stamps: Arc<stamps::StampState>,
-    /// Set on a standby that has never had all archived writes.
-    refuses_stale_reads: Arc<AtomicBool>,
+
     metrics: Metrics,
     traffic: traffic::TrafficMonitor,
     events: EventLog,
@@ -121,52 +112,84 @@ impl Service {
     pub fn new(config: &Config, driver: Arc<Driver>, archived: Watermark, events: EventLog) -> Self {
         let memory_limit = config.memory_limit;
         Self(Arc::new(ServiceParts {
-            driver,
-            archived,
+            writes: write::WriteState::new(config, Arc::clone(&driver), events.clone()),
+            archive: write::ArchiveGate::new(archived),
             acks: Arc::default(),
-            upload_now: Arc::default(),
-            limits: Arc::new(write::WriteLimits::new(config)),
-            sessions: Arc::default(),
-            range_deletes: Mutex::default(),
-            leases: Arc::default(),
-            scans: Arc::new(Semaphore::new(SCANS_MAX)),
-            read_threads: read::ReadThreadPermits::new(LONG_READS_MAX),
-            stalled_reads: read::StalledReads::default(),
-            renewal_threads: read::ReadThreadPermits::new(0),
-            due_on_disk: Notify::new(),
+            stamps: stamps::StampState::default(),
+            reads: read::ReadState::default(),
             large_reads: LargeReads::new((memory_limit / MEMORY_PER_LARGE_READ).max(2)),
-            fetch_pool: write::FetchPool::default(),
+            feed: Arc::default(),
+            log_retention: watch::LogRetention::default(),
+            leases: lease::LeaseKeeper::new(Arc::clone(&driver)),
+            expiry: expiry::ExpiryWorker::new(Arc::clone(&driver)),
             arrivals: IncompleteRequests::new(memory_limit),
             reply_budget: ReplyBudget::new(memory_limit, TAKE_TIMEOUT),
             // Twice as much, because a program may keep several scans open while it does something else.
             streams: ReplyBudget::new(memory_limit.saturating_mul(2), STREAM_TIMEOUT),
-            feed: Arc::default(),
-            retained: Arc::default(),
-            stamps: Arc::default(),
-            refuses_stale_reads: Arc::default(),
             metrics: Metrics::default(),
             traffic: traffic::TrafficMonitor::default(),
+            driver,
             events,
         }))
+    }
+
+    /// Deletes the expired keys that are in memory whenever this node is the primary, until `end` is canceled.
+    pub async fn delete_expired_keys(self, end: CancellationToken) {
+        self.expiry.delete_in_memory(end).await;
+    }
+
+    /// Deletes the keys that [`Self::delete_expired_keys`] has skipped, until `end` is canceled.
+    pub async fn delete_expired_keys_on_disk(self, end: CancellationToken) {
+        self.expiry.delete_on_disk(end).await;
+    }
+
+    /// Removes stale entries from the indexes whenever this node is the primary, until `end` is canceled.
+    pub async fn sweep_indexes(self, end: CancellationToken) {
+        self.expiry.sweep_indexes(end).await;
+    }
+
+    /// Ends leases that were not kept alive, whenever this node is the primary, until `end` is canceled.
+    pub async fn end_due_leases(self, end: CancellationToken) {
+        lease::end_due_leases(&self, end).await;
+    }
+
+    /// Retains the log of the last `window` for watches, and releases what is older.
+    pub fn retain_window(&self, store: &Store, window: Duration) {
+        self.log_retention.retain_window(store, window);
+    }
+
+    /// Repeats [`Self::retain_window`] until `end` is canceled.
+    pub async fn retain_log(self, window: Duration, end: CancellationToken) {
+        self.log_retention.keep_retaining(&self.driver, window, end).await;
+    }
+
+    /// Sets whether this node archives, and how far writes may be ahead of the archive.
+    pub(crate) fn set_archive(&self, archiving: ArchiveState, enforced_rpo: Option<Duration>) {
+        self.archive.set_state(archiving, enforced_rpo);
+    }
+
+    /// Sets whether the repository has a base backup from which a restore reaches what this node archives.
+    pub(crate) fn set_has_base(&self, has_base: bool) {
+        self.archive.set_has_base(has_base);
+    }
+
+    /// Is notified when a request waits for the archive.
+    pub(crate) fn upload_now(&self) -> Arc<Notify> {
+        self.archive.upload_now()
+    }
+
+    /// Waits until a restore could return everything that is acknowledged now.
+    ///
+    /// # Errors
+    /// There is no repository, this node is not the primary, or the wait takes longer than `timeout`.
+    pub async fn wait_archived(&self, timeout: Duration) -> Result<Lsn, Failure> {
+        self.archive.until_all_archived(&self.driver, &self.acks, timeout).await
     }
 
     /// What this node counts and times.
     #[must_use]
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
-    }
-
-    /// Is notified when a request waits for the archive.
-    pub(crate) fn upload_now(&self) -> Arc<Notify> {
-        Arc::clone(&self.upload_now)
-    }
-
-    /// Waits until a record is archived, and lets the archiver upload it at once.
-    async fn until_uploaded(&self, lsn: Lsn) -> Result<Lsn, Closed> {
-        if self.archived.get() < lsn {
-            self.upload_now.notify_one();
-        }
-        self.archived.reached(lsn).await
     }
 
     /// What reads and writes know about the links of the cluster.

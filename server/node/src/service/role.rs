@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mainstay_engine::store::Store;
-use mainstay_engine::{Epoch, Lsn};
+use mainstay_engine::{CommitTs, Epoch, Lsn};
 use mainstay_replication::driver::{Driver, RoleName};
 use mainstay_status::problems::Problem;
 
@@ -16,6 +16,12 @@ pub(crate) trait RoleChecks {
 
     /// Returns the store, the epoch and the epoch's first LSN if this node is the primary.
     fn require_primary(&self) -> Result<(&Arc<Store>, Epoch, Lsn), Failure>;
+
+    /// Returns the earliest possible commit timestamp of a write that starts now, or 0 if this node has no data.
+    fn cluster_time(&self) -> CommitTs;
+
+    /// Returns the last LSN that this node has applied, or 0 if it has no data.
+    fn applied_lsn(&self) -> Lsn;
 
     /// Waits until this node is not the primary of `epoch`.
     fn until_role_ends(&self, epoch: Epoch) -> impl Future<Output = ()> + Send;
@@ -51,6 +57,14 @@ impl RoleChecks for Driver {
         f.is_redirect = !f.primary.is_empty();
         f.epoch = role.epoch.0;
         Err(f)
+    }
+
+    fn cluster_time(&self) -> CommitTs {
+        self.store().map_or(CommitTs(0), |store| store.time())
+    }
+
+    fn applied_lsn(&self) -> Lsn {
+        self.store().map_or(Lsn::ZERO, |store| store.applied().get())
     }
 
     async fn until_role_ends(&self, epoch: Epoch) {

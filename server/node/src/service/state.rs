@@ -67,7 +67,7 @@ impl Service {
     /// The last LSN that this node has applied.
     #[must_use]
     pub fn applied(&self) -> Lsn {
-        self.driver.store().map_or(Lsn::ZERO, |store| store.applied().get())
+        self.driver.applied_lsn()
     }
 
     /// Waits until this node has applied a record. Returns at once if it has no data.
@@ -99,7 +99,7 @@ impl Service {
     /// # Errors
     /// This node has no data, or reading failed.
     pub(crate) fn system_value(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Failure> {
-        let found = self.driver.require_store()?.get(Keyspace::SYSTEM, key).map_err(|e| self.read_failed(e))?;
+        let found = self.driver.require_store()?.get(Keyspace::SYSTEM, key).map_err(Failure::of_read)?;
         Ok(found.map(|f| f.envelope))
     }
 

@@ -58,7 +58,7 @@ impl Service {
                 log_readers: service.log_readers(&store),
             })
         };
-        self.read_on_thread(Overrun::Steps, read).await?.map_err(|e| self.read_failed(e))
+        self.read_on_thread(Overrun::Steps, read).await?.map_err(Failure::of_read)
     }
 
     fn log_readers(&self, store: &Store) -> Vec<v1::LogReader> {

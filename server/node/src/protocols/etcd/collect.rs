@@ -11,7 +11,7 @@ use mainstay_proto::etcd::{KeyValue, RangeRequest, RangeResponse};
 
 use super::error::Error;
 use super::keys::{KeySpan, decode};
-use crate::service::Service;
+use crate::service::Failure;
 
 /// Maximum number of keys that are read after a complete page, only to count them. `count` is then a lower bound.
 const COUNTED_KEYS_MAX: usize = 100_000;
@@ -131,19 +131,19 @@ impl<'a> RangeCollector<'a> {
     ///
     /// # Errors
     /// Those of [`Self::push`], or reading failed.
-    pub fn read(&mut self, service: &Service, view: &View) -> Result<u64, Error> {
+    pub fn read(&mut self, view: &View) -> Result<u64, Error> {
         let request = self.request;
         let mut passed_over = 0;
         match KeySpan::new(&request.key, &request.range_end) {
             KeySpan::One(key) => {
                 let found = view.get_with(Keyspace::USER, key, |lsn, envelope| self.push(key, lsn, envelope));
-                found.map_err(|e| service.read_failed(e))?.transpose()?;
+                found.map_err(Failure::of_read)?.transpose()?;
             }
             KeySpan::Between(start, end) => {
                 self.is_ordered = request.sort_target() == SortTarget::Key;
                 let reverse = self.is_ordered && request.sort_order() == SortOrder::Descend;
                 let mut scan = view.scan(Keyspace::USER, KeyRange::decode(start, end), reverse);
-                while let Some(found) = scan.next_entry().map_err(|e| service.read_failed(e))?
+                while let Some(found) = scan.next_entry().map_err(Failure::of_read)?
                     && self.push(found.key, found.lsn, found.envelope)?
                 {}
                 passed_over = scan.passed_over();

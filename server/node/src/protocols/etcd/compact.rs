@@ -14,7 +14,7 @@ use super::EtcdApi;
 use super::error::Error;
 use crate::access::{Action, Caller, KeyScope};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, AdmissionRequest};
+use crate::service::{Abort, AdmissionRequest, Failure};
 
 const KEY: &[u8] = &[SystemKey::CompactRevision as u8];
 
@@ -45,7 +45,7 @@ impl EtcdApi {
         view.map_err(|e| match e {
             mainstay_engine::Error::NotApplied { .. } => Error::FutureRevision,
             mainstay_engine::Error::HistoryGone { .. } => Error::Compacted,
-            e => self.service().read_failed(e).into(),
+            e => Failure::of_read(e).into(),
         })
     }
 

@@ -86,7 +86,7 @@ impl RangePartReader {
             let mut collector = RangeCollector::new(&rest.request, usize::MAX);
             collector.part_bytes = PART_BYTES;
             collector.known_count = rest.known_count;
-            let examined = collector.read(etcd.service(), &rest.view)?;
+            let examined = collector.read(&rest.view)?;
             let is_last = !collector.is_only_a_part() || rest.request.range_end.is_empty();
             if !is_last {
                 collector.known_count = 0;

@@ -21,7 +21,7 @@ use super::health::AGE_MAX;
 use super::keys::revision;
 use super::{EtcdApi, VERSION};
 use crate::metrics::StorageFacts;
-use crate::service::Service;
+use crate::service::Failure;
 
 #[tonic::async_trait]
 impl Maintenance for EtcdApi {
@@ -82,7 +82,7 @@ impl Maintenance for EtcdApi {
         let hash_revision = revision(view.lsn());
         let header = if request.get_ref().revision > 0 { self.header_now() } else { self.header(view.lsn()) };
         let compact_revision = self.compact_revision()?.map_or(-1, revision);
-        let hash = self.in_turn(&self.ranges.medium, move |etcd| hash(etcd.service(), &view)).await?;
+        let hash = self.in_turn(&self.ranges.medium, move |_| hash(&view)).await?;
         Ok(Response::new(HashKvResponse { header, hash, compact_revision, hash_revision }))
     }
 
@@ -110,10 +110,10 @@ fn alarms(node: &v1::StatusResponse, storage: Option<&StorageFacts>) -> Vec<Alar
 }
 
 /// Hashes the keys of a view. Older versions are left out, because each node removes them at another time.
-fn hash(service: &Service, view: &View) -> Result<u32, Error> {
+fn hash(view: &View) -> Result<u32, Error> {
     let mut hash = 0;
     let mut scan = view.scan(Keyspace::USER, KeyRange::all(), false);
-    while let Some(found) = scan.next_entry().map_err(|e| service.read_failed(e))? {
+    while let Some(found) = scan.next_entry().map_err(Failure::of_read)? {
         for part in [found.key, &found.lsn.0.to_le_bytes(), found.envelope] {
             hash = xxh3_64_with_seed(part, hash);
         }

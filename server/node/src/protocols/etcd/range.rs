@@ -23,7 +23,7 @@ use super::{EtcdApi, failure_of};
 use crate::access::{Action, Caller};
 use crate::net::ReplyBudget;
 use crate::service::traffic::{KeySummary, Kind, RequestTrace};
-use crate::service::{Failure, ReadOptions};
+use crate::service::{Failure, ReadOptions, check_range_not_torn};
 
 /// Maximum number of keys that a call reads without a thread of its own.
 const SMALL_KEYS: usize = 128;
@@ -128,7 +128,7 @@ impl PreparedRange {
         collector.known_count = self.known_count;
         // Kubernetes asks for 10,000 objects of any size, and could not start if that failed.
         collector.may_end_early = bytes_max == etcd.ranges.bytes_max;
-        self.trace.examined(collector.read(etcd.service(), &self.view)?);
+        self.trace.examined(collector.read(&self.view)?);
         Ok(etcd.finish(collector))
     }
 }
@@ -171,7 +171,7 @@ impl EtcdApi {
         if request.revision > 0 {
             view = self.read_small(&request.revision, |etcd, revision| etcd.view_at(*revision)).await?;
         } else if let KeySpan::Between(start, end) = span {
-            self.service().check_range_not_torn(&view, at, start, end)?;
+            check_range_not_torn(&view, at, start, end)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
         Ok((PreparedRange { request, view, known_count, trace: Arc::clone(trace) }, newest))

@@ -20,10 +20,9 @@ use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::stored;
-use super::timers::LeaseTimer;
 use crate::service::expiry::SCAN_INTERVAL;
 use crate::service::read::ON_WORKER;
-use crate::service::write::{FetchPool, attempt_within};
+use crate::service::write::{FetchPool, attempt_within, decide_and_append};
 use crate::service::{Failure, RoleChecks, Service};
 
 /// Maximum number of leases that the primary ends from memory before it waits for their records to commit.
@@ -46,41 +45,28 @@ pub(super) struct LeaseEnder<'a> {
     has_warned: AtomicBool,
 }
 
-impl Service {
-    /// Ends leases that were not kept alive, whenever this node is the primary, until `end` is canceled.
-    pub async fn end_due_leases(self, end: CancellationToken) {
-        while end.run_until_cancelled(periodic::wait(SCAN_INTERVAL)).await.is_some() {
-            let Ok((store, epoch, start)) = self.driver.require_primary() else { continue };
-            if store.applied().get() < start {
-                // The store may not have all leases yet.
-                continue;
-            }
-            let ender = LeaseEnder::new(&self, store, epoch);
-            tokio::select! {
-                biased;
-                () = end.cancelled() => {}
-                () = self.driver.until_role_ends(epoch) => {}
-                () = ender.keep_starting_timers() => {}
-                () = ender.keep_ending() => {}
-            }
+/// Ends leases that were not kept alive, whenever this node is the primary, until `end` is canceled.
+pub(in crate::service) async fn end_due_leases(service: &Service, end: CancellationToken) {
+    while end.run_until_cancelled(periodic::wait(SCAN_INTERVAL)).await.is_some() {
+        let Ok((store, epoch, start)) = service.driver.require_primary() else { continue };
+        if store.applied().get() < start {
+            // The store may not have all leases yet.
+            continue;
+        }
+        let ender = LeaseEnder::new(service, store, epoch);
+        tokio::select! {
+            biased;
+            () = end.cancelled() => {}
+            () = service.driver.until_role_ends(epoch) => {}
+            () = ender.keep_starting_timers() => {}
+            () = ender.keep_ending() => {}
         }
     }
+}
 
-    /// Gives each lease in the store that has no timer its full time to live.
-    fn start_timers(&self, epoch: Epoch) -> Result<(), Failure> {
-        for lease in stored::all(&self.local_view()?) {
-            let (id, granted, grant) = lease?;
-            let ends = grant.map(|grant| self.driver.now() + grant.ttl);
-            let owner = grant.and_then(|grant| grant.owner);
-            self.timers(epoch)?.get_or_start(id, LeaseTimer { granted, ends, owner });
-        }
-        Ok(())
-    }
-
-    fn append_end(&self, epoch: Epoch, (id, granted): DueLease) -> Result<EndRecord, Failure> {
-        let end = |newest: &Newest, batch: &mut Batch| Ok(stored::end(newest.view(), batch, id, granted)?);
-        self.decide_and_append(self.driver.require_store()?, epoch, WriteId::default(), end)
-    }
+fn append_end(service: &Service, epoch: Epoch, (id, granted): DueLease) -> Result<EndRecord, Failure> {
+    let end = |newest: &Newest, batch: &mut Batch| Ok(stored::end(newest.view(), batch, id, granted)?);
+    decide_and_append(&service.stamps, service.driver.require_store()?, epoch, WriteId::default(), end)
 }
 
 impl<'a> LeaseEnder<'a> {
@@ -94,7 +80,7 @@ impl<'a> LeaseEnder<'a> {
         let epoch = self.epoch;
         let start = || {
             let service = self.service.clone();
-            blocking(move || service.start_timers(epoch))
+            blocking(move || service.leases.start_timers(epoch))
         };
         loop {
             self.until_success(start).await;
@@ -119,7 +105,7 @@ impl<'a> LeaseEnder<'a> {
                 self.has_warned.store(false, Ordering::Relaxed);
             }
             let now = self.service.driver.now();
-            let Ok(due) = self.service.timers(self.epoch).map(|mut timers| timers.due(now)) else { return };
+            let Ok(due) = self.service.leases.timers(self.epoch).map(|mut timers| timers.due(now)) else { return };
             for lease in due.into_iter().filter(|lease| begun.insert(*lease)) {
                 ending.push(async move {
                     self.until_success(|| self.end(lease)).await;
@@ -154,14 +140,14 @@ impl<'a> LeaseEnder<'a> {
             self.store.applied().reached(record.depends_on).await.map_err(|_| Failure::epoch_ended())?;
             if record.result? {
                 let (id, granted) = lease;
-                self.service.timers(self.epoch)?.remove(id, granted);
+                self.service.leases.timers(self.epoch)?.remove(id, granted);
                 return Ok(());
             }
         }
     }
 
     fn append_from_memory(&self, lease: DueLease) -> Result<Result<EndRecord, Failure>, Overrun> {
-        let append = |budget| attempt_within(budget, || self.service.append_end(self.epoch, lease));
+        let append = |budget| attempt_within(budget, || append_end(self.service, self.epoch, lease));
         match append(ON_WORKER) {
             Err(Overrun::Steps) => block_in_place(|| append(ReadBudget::in_memory(u64::MAX))),
             result => result,
@@ -173,7 +159,7 @@ impl<'a> LeaseEnder<'a> {
         let keys = self.fetch_pool.on_thread(move || stored::next_keys_to_end(&view, lease.0)).await??;
         let service = self.service.clone();
         let epoch = self.epoch;
-        let append = move || service.append_end(epoch, lease);
+        let append = move || append_end(&service, epoch, lease);
         self.fetch_pool.on_thread_with(self.store.view(), &keys, append).await?
     }
 }

@@ -10,24 +10,26 @@ mod tests;
 mod timers;
 
 use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::batch::Batch;
 use mainstay_engine::store::Newest;
 use mainstay_engine::tree::View;
 use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_replication::driver::Driver;
 use mainstay_tasks::block_in_place;
 
-use super::read::ON_WORKER;
+use super::read::{ON_WORKER, ReadThreadPermits};
 use super::write::WritableStore;
-use super::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, Service, TransactionResult};
+use super::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, RoleChecks, Service, TransactionResult};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
+pub(super) use ending::end_due_leases;
 use stored::Grant;
 pub(super) use stored::{attach, attachment, drop_replaced_entries, put};
 pub use stored::{detach, exists};
-pub(super) use timers::LeaseTimers;
-use timers::{LEASES_MAX, LeaseTimer, TimersGuard};
+use timers::{LEASES_MAX, LeaseTimer, LeaseTimers, TimersGuard};
 
 /// Shortest time to live. With less, a busy machine could lose its leases.
 const TTL_MIN: Duration = Duration::from_secs(1);
@@ -78,11 +80,64 @@ pub(super) fn gone() -> Failure {
     Failure::new(Code::LeaseGone, RetryClass::NeverRetry, text)
 }
 
-impl Service {
-    fn timers(&self, epoch: Epoch) -> Result<TimersGuard<'_>, Failure> {
-        self.leases.of(epoch).ok_or_else(Failure::epoch_ended)
+/// The timers of a node's leases, and the reads that they need.
+#[derive(Debug)]
+pub(super) struct LeaseKeeper {
+    driver: Arc<Driver>,
+    timers: LeaseTimers,
+    /// A lease could end while its renewal waits for one of the threads of other reads.
+    renewal_threads: ReadThreadPermits,
+}
+
+impl LeaseKeeper {
+    pub(super) fn new(driver: Arc<Driver>) -> Self {
+        Self { driver, timers: LeaseTimers::default(), renewal_threads: ReadThreadPermits::new(0) }
     }
 
+    fn timers(&self, epoch: Epoch) -> Result<TimersGuard<'_>, Failure> {
+        self.timers.of(epoch).ok_or_else(Failure::epoch_ended)
+    }
+
+    /// Gives each lease in the store that has no timer its full time to live.
+    fn start_timers(&self, epoch: Epoch) -> Result<(), Failure> {
+        for lease in stored::all(&self.driver.require_store()?.view()) {
+            let (id, granted, grant) = lease?;
+            let ends = grant.map(|grant| self.driver.now() + grant.ttl);
+            let owner = grant.and_then(|grant| grant.owner);
+            self.timers(epoch)?.get_or_start(id, LeaseTimer { granted, ends, owner });
+        }
+        Ok(())
+    }
+
+    /// Calls `with` with the time to live and the timer of a lease, if it exists.
+    async fn with_timer<T>(
+        &self,
+        epoch: Epoch,
+        id: u64,
+        with: impl FnOnce(Duration, &mut LeaseTimer) -> T,
+    ) -> Result<Option<T>, Failure> {
+        // The timers are not locked during a read, because all leases would wait for the disk.
+        let Some((granted, Grant { ttl, owner })) = self.find(id).await? else { return Ok(None) };
+        let timer = LeaseTimer { granted, ends: Some(self.driver.now() + ttl), owner };
+        let result = with(ttl, self.timers(epoch)?.get_or_start(id, timer));
+        // The lease may have ended in between. A timer that has just started for it ends nothing.
+        let still_exists = self.find(id).await?.is_some_and(|(lsn, _)| lsn == granted);
+        Ok(still_exists.then_some(result))
+    }
+
+    /// Returns a lease that has not ended, and the LSN of its grant.
+    async fn find(&self, id: u64) -> Result<Option<(Lsn, Grant)>, Failure> {
+        let view = self.driver.require_store()?.view();
+        let read = || stored::find(&view, id).map_err(Failure::of_read);
+        if let Ok(found) = ON_WORKER.run(read) {
+            return found;
+        }
+        let _thread = self.renewal_threads.short(0).await;
+        block_in_place(read)
+    }
+}
+
+impl Service {
     /// Returns a fresh view of the leases. Their changes are acknowledged only when they are committed. So in mode `async`, this does
     /// not wait for replicas that are behind, which could take longer than a lease lives.
     async fn lease_view(&self) -> Result<(View, Epoch), Failure> {
@@ -106,7 +161,7 @@ impl Service {
         // The clients of etcd expect a positive i64.
         let id = if id == 0 { (store.env().rng.next_u64() >> 1).max(1) } else { id };
         // Count the lease before the write. Otherwise, many calls at once could exceed the limit.
-        if !self.timers(epoch)?.reserve(id, self.driver.now() + GRANT_TIMEOUT, owner) {
+        if !self.leases.timers(epoch)?.reserve(id, self.driver.now() + GRANT_TIMEOUT, owner) {
             let text = format!(
                 "the cluster can have {LEASES_MAX} leases, and a user with prefixes half of what others leave; revoke some, \
                  or use one lease for several keys"
@@ -122,7 +177,7 @@ impl Service {
             Ok(is_new.then_some(Lease { id, ttl }))
         };
         let granted = self.transact(AdmissionRequest::control(), grant).await;
-        if let Some(mut timers) = self.leases.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
+        if let Some(mut timers) = self.leases.timers.of(granted.as_ref().map_or(epoch, |g| g.epoch)) {
             timers.remove(id, Lsn::ZERO);
             if let Ok(TransactionResult { result: Some(_), lsn, .. }) = granted {
                 timers.get_or_start(id, LeaseTimer { granted: lsn, ends: Some(self.driver.now() + ttl), owner });
@@ -162,39 +217,13 @@ impl Service {
         // Make sure that no other primary can have ended the lease.
         let (view, epoch) = self.lease_view().await?;
         let renewed = self
+            .leases
             .with_timer(epoch, id, |ttl, timer| {
                 *timer.ends.as_mut()? = self.driver.now() + ttl;
                 Some(Lease { id, ttl })
             })
             .await?;
         Ok(TransactionResult { result: renewed.flatten(), lsn: view.lsn(), epoch })
-    }
-
-    /// Calls `with` with the time to live and the timer of a lease, if it exists.
-    async fn with_timer<T>(
-        &self,
-        epoch: Epoch,
-        id: u64,
-        with: impl FnOnce(Duration, &mut LeaseTimer) -> T,
-    ) -> Result<Option<T>, Failure> {
-        // The timers are not locked during a read, because all leases would wait for the disk.
-        let Some((granted, Grant { ttl, owner })) = self.find_lease(id).await? else { return Ok(None) };
-        let timer = LeaseTimer { granted, ends: Some(self.driver.now() + ttl), owner };
-        let result = with(ttl, self.timers(epoch)?.get_or_start(id, timer));
-        // The lease may have ended in between. A timer that has just started for it ends nothing.
-        let still_exists = self.find_lease(id).await?.is_some_and(|(lsn, _)| lsn == granted);
-        Ok(still_exists.then_some(result))
-    }
-
-    /// Returns a lease that has not ended, and the LSN of its grant.
-    async fn find_lease(&self, id: u64) -> Result<Option<(Lsn, Grant)>, Failure> {
-        let view = self.local_view()?;
-        let find = || stored::find(&view, id).map_err(|e| self.read_failed(e));
-        if let Ok(found) = ON_WORKER.run(find) {
-            return found;
-        }
-        let _thread = self.renewal_threads.short(0).await;
-        block_in_place(find)
     }
 
     /// Describes a lease. The result is `None` if it has ended.
@@ -212,6 +241,7 @@ impl Service {
             self.lease_view().await?
         };
         let mut state = self
+            .leases
             .with_timer(epoch, id, |ttl, timer| {
                 let remaining = timer.ends.unwrap_or_default().saturating_sub(self.driver.now());
                 LeaseState { ttl, remaining, keys: Vec::new() }
@@ -220,7 +250,7 @@ impl Service {
         if let Some(state) = state.as_mut().filter(|_| with_keys) {
             let mut bytes = 0;
             let counted = |key: Result<Vec<u8>, Error>| {
-                let key = key.map_err(|e| self.read_failed(e))?;
+                let key = key.map_err(Failure::of_read)?;
                 bytes += key.len() + size_of::<Vec<u8>>();
                 if bytes > MESSAGE_BYTES_MAX {
                     let text = "the keys of the lease do not fit into a message; ask without the keys";
@@ -245,12 +275,12 @@ impl Service {
         allowed: impl Fn(&[u8]) -> bool,
     ) -> Result<bool, Failure> {
         let view = self.local_view()?;
-        let found = stored::find(&view, id).map_err(|e| self.read_failed(e))?;
+        let found = stored::find(&view, id).map_err(Failure::of_read)?;
         let Some((_, grant)) = found.filter(|(_, grant)| grant.owner != owner) else { return Ok(true) };
         block_in_place(|| {
             let mut is_open = grant.owner.is_none();
             for key in stored::keys(&view, id) {
-                is_open = allowed(&key.map_err(|e| self.read_failed(e))?);
+                is_open = allowed(&key.map_err(Failure::of_read)?);
                 if !is_open {
                     break;
                 }
@@ -266,7 +296,7 @@ impl Service {
     pub async fn lease_ids(&self) -> Result<TransactionResult<Vec<u64>>, Failure> {
         let (view, epoch) = self.lease_view().await?;
         let ids = stored::all(&view).filter_map(|lease| lease.map(|(id, _, grant)| grant.map(|_| id)).transpose());
-        let ids = block_in_place(|| ids.collect::<Result<_, _>>()).map_err(|e| self.read_failed(e))?;
+        let ids = block_in_place(|| ids.collect::<Result<_, _>>()).map_err(Failure::of_read)?;
         Ok(TransactionResult { result: ids, lsn: view.lsn(), epoch })
     }
 
@@ -292,7 +322,7 @@ impl Service {
         let TransactionResult { result: (result, mut is_done), mut lsn, epoch } =
             self.transact(AdmissionRequest::control(), begin).await?;
         let ended = lsn;
-        if !is_done && let Some(mut timers) = self.leases.of(epoch) {
+        if !is_done && let Some(mut timers) = self.leases.timers.of(epoch) {
             // The deletion must continue if this call is dropped.
             timers.get_or_start(id, LeaseTimer { granted: ended, ends: None, owner: None });
         }
@@ -308,7 +338,7 @@ impl Service {
             lsn = next.lsn;
         }
         if result == RevokeResult::Ended
-            && let Some(mut timers) = self.leases.of(epoch)
+            && let Some(mut timers) = self.leases.timers.of(epoch)
         {
             timers.remove(id, ended);
         }

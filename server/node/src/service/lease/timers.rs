@@ -14,7 +14,7 @@ use super::LeaseOwner;
 pub(super) const LEASES_MAX: usize = 100_000;
 
 #[derive(Debug, Default)]
-pub(in crate::service) struct LeaseTimers(Mutex<EpochTimers>);
+pub(super) struct LeaseTimers(Mutex<EpochTimers>);
 
 #[derive(Debug, Default)]
 struct EpochTimers {

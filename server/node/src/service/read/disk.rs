@@ -80,7 +80,7 @@ impl Service {
         mut read: impl Fn(&Self) -> T + Send + 'static,
     ) -> Result<T, Failure> {
         loop {
-            let thread = self.read_threads.after(overrun).await;
+            let thread = self.reads.threads.after(overrun).await;
             let budget = thread.budget;
             let service = self.clone();
             let attempt = blocking(move || {

@@ -11,19 +11,19 @@ mod whole;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use mainstay_engine::batch::Keyspace;
-use mainstay_engine::error::without_advice;
 use mainstay_engine::store::Store;
-use mainstay_engine::table::{Overrun, parse_table_name};
+use mainstay_engine::table::Overrun;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
+use mainstay_replication::driver::Driver;
 use mainstay_tasks::spawn_blocking;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 use super::metadata::PortableMetadata;
 use super::traffic::{Kind, OperationKeys, RequestSender};
@@ -33,7 +33,36 @@ use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
 pub(crate) use disk::DISK_READS_MAX;
 pub(super) use disk::{ON_WORKER, ReadThreadPermits, SHORT};
 pub(crate) use overdue::MaybeOverdue;
-pub(super) use overdue::StalledReads;
+use overdue::StalledReads;
+pub(super) use overdue::commit_time;
+pub use whole::check_range_not_torn;
+
+/// Maximum number of open scans. Each needs a thread while it waits for its client, and other work needs these threads, too.
+const SCANS_MAX: usize = 256;
+/// Maximum number of requests that read on a thread because they need too many steps for an async worker.
+const LONG_READS_MAX: usize = 8;
+
+/// What the reads of a node share.
+#[derive(Debug)]
+pub(super) struct ReadState {
+    /// One permit for each open scan.
+    scans: Arc<Semaphore>,
+    pub(super) threads: ReadThreadPermits,
+    stalled: StalledReads,
+    /// Set on a standby that has never had all archived writes.
+    refuses_stale: AtomicBool,
+}
+
+impl Default for ReadState {
+    fn default() -> Self {
+        Self {
+            scans: Arc::new(Semaphore::new(SCANS_MAX)),
+            threads: ReadThreadPermits::new(LONG_READS_MAX),
+            stalled: StalledReads::default(),
+            refuses_stale: AtomicBool::new(false),
+        }
+    }
+}
 
 /// The consistency and the position of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -153,7 +182,7 @@ impl Service {
     /// This node cannot serve the read.
     pub async fn view_for(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
         let (view, epoch) = self.committed_view(at, keys).await?;
-        Ok((self.refusing_overdue(view, at), epoch))
+        Ok((self.reads.stalled.refusing_overdue(&self.driver, view, at), epoch))
     }
 
     /// [`Service::view_for`] for requests that return no current values. They need not wait for the expiry of one.
@@ -192,7 +221,7 @@ impl Service {
     ) -> Result<(View, Epoch), Failure> {
         let (store, epoch) = if at.stale {
             let store = self.driver.require_store()?;
-            if self.refuses_stale_reads.load(Ordering::Acquire) {
+            if self.reads.refuses_stale.load(Ordering::Acquire) {
                 return Err(Failure::not_ready("this standby has not caught up with the archive yet; try again later"));
             }
             if let Some(lsn) = at.lsn.filter(|_| self.driver.require_primary().is_err())
@@ -201,14 +230,15 @@ impl Service {
                 return Err(not_arrived(lsn));
             }
             if let Some(max_lag) = at.max_lag {
-                self.check_age(max_lag)?;
+                check_age(&self.driver, max_lag)?;
             }
             (store, self.driver.role().borrow().epoch)
         } else {
             let (store, epoch, start) = self.driver.require_primary()?;
             // Wait for the first record of this epoch, because the commit LSN is stale before. Also wait for everything
             // that is committed by now: other clients may have received its acknowledgement.
-            let committed = store.committed().get().max(self.acknowledged_for(store, epoch, keys));
+            let committed =
+                store.committed().get().max(acknowledged::acknowledged_for(&self.driver, store, epoch, keys));
             // A client that did not learn the outcome of a write asks for this, because the write must not appear later.
             let floor = start.max(if at.settled { store.log().last().lsn } else { committed });
             let current = async {
@@ -241,7 +271,7 @@ impl Service {
                 let view_at = move |service: &Self, (): &()| {
                     let store = service.driver.require_store()?;
                     let view = store.view_at(lsn)?;
-                    service.check_not_undone(store, &view).map(|()| view)
+                    check_not_undone(store, &view).map(|()| view)
                 };
                 self.run_read(&(), view_at).await??
             }
@@ -256,7 +286,7 @@ impl Service {
 
     /// Sets whether stale reads are refused. A new standby would report keys as absent that were archived long ago.
     pub(crate) fn refuse_stale_reads(&self, refuses: bool) {
-        self.refuses_stale_reads.store(refuses, Ordering::Release);
+        self.reads.refuses_stale.store(refuses, Ordering::Release);
     }
 
     /// Returns what this node has applied, without any check of its role.
@@ -272,33 +302,6 @@ impl Service {
     /// Returns the oldest LSN from which on all states can be read, and none was undone by a restore.
     pub(crate) fn oldest_readable(&self) -> Result<Lsn, Failure> {
         Ok(oldest_readable(self.driver.require_store()?))
-    }
-
-    /// Fails if a restore has undone the record that a view ends with.
-    fn check_not_undone(&self, store: &Store, view: &View) -> Result<(), Failure> {
-        let lsn = view.lsn();
-        // The LSNs have a gap only before the start of a timeline that continues another one.
-        let has_gap = store.tree().timeline().is_some_and(|t| t.parent != TimelineId(0));
-        if !has_gap || lsn == view.history_floor().0 {
-            return Ok(());
-        }
-        let mut times = BTreeMap::from([(lsn, None)]);
-        view.find_times(&mut times).map_err(|e| self.read_failed(e))?;
-        if times.values().all(Option::is_some) {
-            return Ok(());
-        }
-        Err(undone(Code::HistoryGone, lsn))
-    }
-
-    fn check_age(&self, max_lag: Duration) -> Result<(), Failure> {
-        let age = self.driver.data_age();
-        if age.is_some_and(|age| age <= max_lag) {
-            return Ok(());
-        }
-        let age = age.map_or_else(|| "of unknown age".into(), |age| format!("up to {} ms old", age.as_millis() + 1));
-        let text =
-            format!("the data of this node is {age}, but the read allows {} ms; ask another node", max_lag.as_millis());
-        Err(Failure::new(Code::TooStale, RetryClass::NotExecuted, text))
     }
 
     /// Reads several keys at the same position. The result contains only those that exist, and the LSN and the epoch of
@@ -364,7 +367,7 @@ impl Service {
         keys: &[impl AsRef<[u8]>],
         memory: &mut EntryArena,
     ) -> Result<Option<Vec<Entry>>, Failure> {
-        self.check_keys_not_torn(view, at, keys)?;
+        whole::check_keys_not_torn(view, at, keys)?;
         let mut found = Vec::new();
         let mut bytes = 0;
         for key in keys {
@@ -384,7 +387,7 @@ impl Service {
                 }
                 entry(&self.reply_budget, memory, key, lsn, envelope, false).map(Some)
             };
-            match view.get_with(Keyspace::USER, key, read).map_err(|e| self.read_failed(e))?.transpose()? {
+            match view.get_with(Keyspace::USER, key, read).map_err(Failure::of_read)?.transpose()? {
                 Some(Some(entry)) => found.push(entry),
                 Some(None) => return Ok(None),
                 None => {}
@@ -408,7 +411,7 @@ impl Service {
         let started = async {
             let _timer = trace.timer();
             let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
-            let permit = Arc::clone(&self.scans).try_acquire_owned().map_err(full)?;
+            let permit = Arc::clone(&self.reads.scans).try_acquire_owned().map_err(full)?;
             self.view_of_range(&range, at).await.map(|view| (permit, view))
         };
         let (permit, view) = started.await.inspect_err(|f| trace.end(Some(f.code)))?;
@@ -437,17 +440,36 @@ impl Service {
 
     async fn view_of_range(&self, range: &ScanRange, at: ReadOptions) -> Result<View, Failure> {
         let (view, _) = self.view(at).await?;
-        self.check_range_not_torn(&view, at, &range.start, &range.end).map(|()| view)
+        check_range_not_torn(&view, at, &range.start, &range.end).map(|()| view)
     }
+}
 
-    /// Converts the error of a read. The store has noted any damage by itself.
-    pub(crate) fn read_failed(&self, e: Error) -> Failure {
-        let table = match &e {
-            Error::Corruption { path, .. } | Error::Io { path, .. } => path.file_name().and_then(|n| n.to_str()),
-            _ => None,
-        };
-        if table.and_then(parse_table_name).is_some() { table_failure(&e) } else { e.into() }
+/// Fails if a restore has undone the record that a view ends with.
+fn check_not_undone(store: &Store, view: &View) -> Result<(), Failure> {
+    let lsn = view.lsn();
+    // The LSNs have a gap only before the start of a timeline that continues another one.
+    let has_gap = store.tree().timeline().is_some_and(|t| t.parent != TimelineId(0));
+    if !has_gap || lsn == view.history_floor().0 {
+        return Ok(());
     }
+    let mut times = BTreeMap::from([(lsn, None)]);
+    view.find_times(&mut times).map_err(Failure::of_read)?;
+    if times.values().all(Option::is_some) {
+        return Ok(());
+    }
+    Err(undone(Code::HistoryGone, lsn))
+}
+
+/// Fails if the data of this node may be older than `max_lag`.
+fn check_age(driver: &Driver, max_lag: Duration) -> Result<(), Failure> {
+    let age = driver.data_age();
+    if age.is_some_and(|age| age <= max_lag) {
+        return Ok(());
+    }
+    let age = age.map_or_else(|| "of unknown age".into(), |age| format!("up to {} ms old", age.as_millis() + 1));
+    let text =
+        format!("the data of this node is {age}, but the read allows {} ms; ask another node", max_lag.as_millis());
+    Err(Failure::new(Code::TooStale, RetryClass::NotExecuted, text))
 }
 
 /// Returns the failure of a read whose LSN has not reached this replica in time.
@@ -480,40 +502,4 @@ pub(super) fn oldest_readable(store: &Store) -> Lsn {
 pub(super) fn first_lsn_of_timeline(store: &Store) -> Lsn {
     let tree = store.tree();
     tree.timeline().filter(|t| t.parent != TimelineId(0)).map_or(Lsn::ZERO, |t| tree.first_lsn_after(t.fork))
-}
-
-/// Returns the failure for an error while reading a table. Even for a write it is never indeterminate, because a write
-/// reads tables only to check its conditions.
-fn table_failure(e: &Error) -> Failure {
-    let text = e.to_string();
-    match e {
-        Error::Corruption { .. } => Failure::new(Code::Corruption, RetryClass::NeverRetry, without_advice(&text)),
-        // The table is not on this machine yet; see `mainstay_backup::restore::remote`.
-        Error::Io { source, .. } if source.kind() == std::io::ErrorKind::NotConnected => {
-            Failure::new(Code::NotFetched, RetryClass::NotExecuted, text)
-        }
-        _ => Failure::new(Code::ReadFailed, RetryClass::NotExecuted, text),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io;
-    use std::path::Path;
-
-    use super::*;
-
-    #[test]
-    fn an_error_while_reading_a_table_names_the_table_and_is_never_indeterminate() {
-        let path = Path::new("tables").join("0000000000000000000000000000002a.table");
-        for (number, says) in [(5, "Input/output error"), (24, "Too many open files"), (12, "Cannot allocate memory")] {
-            let f = table_failure(&Error::io("read", &path, io::Error::from_raw_os_error(number)));
-            assert_eq!((f.code, f.class), (Code::ReadFailed, RetryClass::NotExecuted), "{f}");
-            assert!(f.message.contains(says) && f.message.contains("2a.table"), "{f}");
-            assert!(f.code.advice().is_some());
-        }
-        let f = table_failure(&Error::corruption(&path, 7, None, "torn"));
-        assert_eq!((f.code, f.class), (Code::Corruption, RetryClass::NeverRetry), "{f}");
-        assert!(f.message.ends_with("torn"), "{f}");
-    }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mainstay_engine::tree::View;
 use mainstay_engine::{CommitTs, Lsn};
+use mainstay_replication::driver::Driver;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -28,9 +29,28 @@ const STALLS_MAX: usize = 16;
 /// The LSNs at which fresh reads were served while later records waited for their commit. A transaction that begins just before such a
 /// stall ends would otherwise find its LSN in the past, and read the values that were overdue when it began.
 #[derive(Debug, Default)]
-pub(in crate::service) struct StalledReads(Mutex<BTreeMap<Lsn, CommitTs>>);
+pub(super) struct StalledReads(Mutex<BTreeMap<Lsn, CommitTs>>);
 
 impl StalledReads {
+    /// Lets a view refuse overdue values if a client takes it for the present. A transaction and a resumed scan do that with
+    /// the LSN of their first read, so an LSN counts as the present until a later record is applied, and after a stall for longer.
+    pub(super) fn refusing_overdue(&self, driver: &Driver, view: View, at: ReadOptions) -> View {
+        if at.stale && !at.is_for_primary {
+            return view;
+        }
+        let overdue_at = overdue_now(driver);
+        let is_past =
+            at.lsn.is_some_and(|lsn| lsn < driver.applied_lsn()) || at.time.is_some_and(|time| time < overdue_at);
+        if is_past {
+            let served = at.lsn.and_then(|lsn| self.overdue_at(lsn, overdue_at));
+            return if let Some(time) = served { view.refusing_expired_by(time) } else { view };
+        }
+        if view.ts() < overdue_at && driver.store().is_some_and(|store| store.appended().get() > view.lsn()) {
+            self.note(view.lsn(), overdue_at);
+        }
+        view.refusing_expired_by(overdue_at)
+    }
+
     fn note(&self, lsn: Lsn, overdue_at: CommitTs) {
         let mut all = self.0.lock();
         all.insert(lsn, overdue_at);
@@ -58,28 +78,6 @@ impl MaybeOverdue for Failure {
 }
 
 impl Service {
-    fn overdue_at(&self) -> CommitTs {
-        CommitTs(self.now().0.saturating_sub(OVERDUE_AFTER.as_micros() as u64))
-    }
-
-    /// Lets a view refuse overdue values if a client takes it for the present. A transaction and a resumed scan do that with
-    /// the LSN of their first read, so an LSN counts as the present until a later record is applied, and after a stall for longer.
-    pub(super) fn refusing_overdue(&self, view: View, at: ReadOptions) -> View {
-        if at.stale && !at.is_for_primary {
-            return view;
-        }
-        let overdue_at = self.overdue_at();
-        let is_past = at.lsn.is_some_and(|lsn| lsn < self.applied()) || at.time.is_some_and(|time| time < overdue_at);
-        if is_past {
-            let served = at.lsn.and_then(|lsn| self.stalled_reads.overdue_at(lsn, overdue_at));
-            return if let Some(time) = served { view.refusing_expired_by(time) } else { view };
-        }
-        if view.ts() < overdue_at && self.driver.store().is_some_and(|store| store.appended().get() > view.lsn()) {
-            self.stalled_reads.note(view.lsn(), overdue_at);
-        }
-        view.refusing_expired_by(overdue_at)
-    }
-
     /// Runs a read that takes its own view. If it meets an overdue value, runs it once more when that has expired for good.
     pub(crate) async fn past_overdue<T, E: MaybeOverdue, F: Future<Output = Result<T, E>>>(
         &self,
@@ -100,7 +98,7 @@ impl Service {
     /// # Errors
     /// Nothing commits, or the read `is_pinned` to its LSN, at which the value would stay visible.
     pub(crate) async fn until_read_may_restart(&self, is_pinned: bool) -> Result<(), Failure> {
-        if !self.commit_time(self.overdue_at()).await {
+        if !commit_time(&self.driver, overdue_now(&self.driver)).await {
             let text =
                 "a key of this read has expired, but the cluster cannot commit that; try again, or use a stale read";
             return Err(Failure::not_ready(text));
@@ -112,16 +110,21 @@ impl Service {
         }
         Ok(())
     }
+}
 
-    /// Lets the values that have expired by `time` vanish from all views, without waiting for their deletes. Returns false if this
-    /// node cannot commit that in time.
-    pub(in crate::service) async fn commit_time(&self, time: CommitTs) -> bool {
-        let Ok((store, epoch, _)) = self.driver.require_primary() else { return false };
-        let Ok(lsn) = store.record_time(epoch, time) else { return false };
-        tokio::select! {
-            in_time = timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => matches!(in_time, Ok(Ok(_))),
-            () = self.driver.until_role_ends(epoch) => false,
-        }
+/// Returns the expiry up to which values are overdue now.
+fn overdue_now(driver: &Driver) -> CommitTs {
+    CommitTs(driver.cluster_time().0.saturating_sub(OVERDUE_AFTER.as_micros() as u64))
+}
+
+/// Lets the values that have expired by `time` vanish from all views, without waiting for their deletes. Returns false if this
+/// node cannot commit that in time.
+pub(in crate::service) async fn commit_time(driver: &Driver, time: CommitTs) -> bool {
+    let Ok((store, epoch, _)) = driver.require_primary() else { return false };
+    let Ok(lsn) = store.record_time(epoch, time) else { return false };
+    tokio::select! {
+        in_time = timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => matches!(in_time, Ok(Ok(_))),
+        () = driver.until_role_ends(epoch) => false,
     }
 }
 

@@ -57,7 +57,7 @@ impl<'a> PageReader<'a> {
         let streams = &self.service.streams;
         let mut bytes = 0;
         while self.left > 0
-            && let Some(found) = self.scan.next_entry().map_err(|e| self.service.read_failed(e))?
+            && let Some(found) = self.scan.next_entry().map_err(Failure::of_read)?
         {
             self.left -= 1;
             let size = found.key.len() + found.envelope.len() + 32;
@@ -181,8 +181,7 @@ fn get_with_memory(
     let Some(_reserved) = reserved else { return Ok(None) };
     let _timer = trace.timer();
     let copy = |lsn, envelope: &[u8]| entry(&service.streams, &mut EntryArena::default(), key, lsn, envelope, false);
-    let found =
-        service.large_reads.run(|| view.get_with(Keyspace::USER, key, copy)).map_err(|e| service.read_failed(e))?;
+    let found = service.large_reads.run(|| view.get_with(Keyspace::USER, key, copy)).map_err(Failure::of_read)?;
     debug_assert!(found.is_some(), "a view never changes");
     found.transpose()
 }

@@ -6,35 +6,33 @@
 use mainstay_engine::tree::View;
 
 use super::ReadOptions;
+use crate::service::Failure;
 use crate::service::stamps::state::partly_compared;
-use crate::service::{Failure, Service};
 
-impl Service {
-    /// Refuses a fresh read of a range that a comparison has partly applied. An empty end is the end of the keyspace.
-    ///
-    /// # Errors
-    /// A comparison is in the middle of the range, or reading failed.
-    pub fn check_range_not_torn(&self, view: &View, at: ReadOptions, start: &[u8], end: &[u8]) -> Result<(), Failure> {
-        if at.stale || at.lsn.is_some() || at.time.is_some() {
-            return Ok(());
-        }
-        let Some(link) = partly_compared(view, start, end).map_err(|e| self.read_failed(e))? else { return Ok(()) };
-        let text = format!(
-            "the comparison with the linked cluster {link} has reached only some of these keys, so the read could see a part of \
-             an atomic write; try again later, read single keys, or use a stale read"
-        );
-        Err(Failure::not_ready(text))
+/// Refuses a fresh read of a range that a comparison has partly applied. An empty end is the end of the keyspace.
+///
+/// # Errors
+/// A comparison is in the middle of the range, or reading failed.
+pub fn check_range_not_torn(view: &View, at: ReadOptions, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+    if at.stale || at.lsn.is_some() || at.time.is_some() {
+        return Ok(());
     }
+    let Some(link) = partly_compared(view, start, end).map_err(Failure::of_read)? else { return Ok(()) };
+    let text = format!(
+        "the comparison with the linked cluster {link} has reached only some of these keys, so the read could see a part of \
+         an atomic write; try again later, read single keys, or use a stale read"
+    );
+    Err(Failure::not_ready(text))
+}
 
-    /// Refuses a fresh read of keys on both sides of the position of a running comparison.
-    ///
-    /// # Errors
-    /// As [`Self::check_range_not_torn`].
-    pub fn check_keys_not_torn(&self, view: &View, at: ReadOptions, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
-        let keys = || keys.iter().map(AsRef::as_ref);
-        match keys().min().zip(keys().max()) {
-            Some((first, last)) if first < last => self.check_range_not_torn(view, at, first, &[last, &[0]].concat()),
-            _ => Ok(()),
-        }
+/// Refuses a fresh read of keys on both sides of the position of a running comparison.
+///
+/// # Errors
+/// As [`check_range_not_torn`].
+pub(super) fn check_keys_not_torn(view: &View, at: ReadOptions, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
+    let keys = || keys.iter().map(AsRef::as_ref);
+    match keys().min().zip(keys().max()) {
+        Some((first, last)) if first < last => check_range_not_torn(view, at, first, &[last, &[0]].concat()),
+        _ => Ok(()),
     }
 }

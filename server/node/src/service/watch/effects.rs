@@ -10,6 +10,7 @@ use bytes::Bytes;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::{Scan, View};
 use mainstay_engine::{Error, Lsn};
+use mainstay_replication::driver::Driver;
 
 use super::change::{ChangeOperation, KeyRange, PreviousValue, RecordChange, StoredValue, is_before};
 use crate::service::{Failure, RoleChecks, Service};
@@ -47,13 +48,13 @@ impl Service {
         filter: EffectFilter,
     ) -> impl Iterator<Item = Result<KeyEffect, Failure>> {
         let operations = last_for_each_key(std::mem::take(&mut change.operations)).into_iter();
-        let mut effects = Effects { service: self, change, filter, operations, before: None, deleted: None };
+        let mut effects = Effects { driver: &self.driver, change, filter, operations, before: None, deleted: None };
         std::iter::from_fn(move || effects.next().transpose())
     }
 }
 
 struct Effects<'a> {
-    service: &'a Service,
+    driver: &'a Driver,
     /// The change, without its operations.
     change: RecordChange,
     filter: EffectFilter,
@@ -66,7 +67,7 @@ struct Effects<'a> {
 
 impl Effects<'_> {
     fn next(&mut self) -> Result<Option<KeyEffect>, Failure> {
-        let Self { service, filter, .. } = *self;
+        let filter = self.filter;
         let lsn = self.change.lsn;
         let previous = |lsn, envelope: &[u8]| -> Result<_, Error> {
             Ok(if filter.previous {
@@ -77,7 +78,7 @@ impl Effects<'_> {
         };
         loop {
             if let Some(deleted) = &mut self.deleted
-                && let Some(found) = deleted.next_entry().map_err(|e| service.read_failed(e))?
+                && let Some(found) = deleted.next_entry().map_err(Failure::of_read)?
             {
                 let key = Bytes::copy_from_slice(found.key);
                 let previous = previous(found.lsn, found.envelope)?;
@@ -103,7 +104,7 @@ impl Effects<'_> {
                 let previous = if filter.previous { self.replaced(&key)? } else { None };
                 return Ok(Some(KeyEffect { lsn, key, value, previous }));
             }
-            let found = self.before()?.get_with(Keyspace::USER, &key, previous).map_err(|e| service.read_failed(e))?;
+            let found = self.before()?.get_with(Keyspace::USER, &key, previous).map_err(Failure::of_read)?;
             if found.is_some() {
                 return Ok(Some(KeyEffect { lsn, key, value, previous: found.transpose()?.flatten() }));
             }
@@ -115,8 +116,7 @@ impl Effects<'_> {
         if let Some((_, previous)) = self.change.shared.get().filter(|shared| shared.0 == *key) {
             return Ok(previous.clone());
         }
-        let service = self.service;
-        let found = self.before()?.get(Keyspace::USER, key).map_err(|e| service.read_failed(e))?;
+        let found = self.before()?.get(Keyspace::USER, key).map_err(Failure::of_read)?;
         let is_small = found.as_ref().is_none_or(|found| found.envelope.len() <= self.change.bytes);
         let previous = match found {
             Some(found) => Some((found.lsn, StoredValue::decode(&Bytes::from(found.envelope))?)),
@@ -131,7 +131,7 @@ impl Effects<'_> {
     fn before(&mut self) -> Result<&View, Failure> {
         let view = match self.before.take() {
             Some(view) => view,
-            None => self.service.driver.require_store()?.tree().view_with_expired(self.change.lsn.prev())?,
+            None => self.driver.require_store()?.tree().view_with_expired(self.change.lsn.prev())?,
         };
         Ok(self.before.insert(view))
     }

@@ -31,6 +31,7 @@ pub use change::{ChangeOperation, KeyRange, RecordChange, StoredValue};
 pub use effects::{EffectFilter, KeyEffect};
 pub(super) use feed::WatchFeed;
 pub(crate) use feed::read_log;
+pub(super) use retention::LogRetention;
 pub use seen::{SeenRecord, WatchPosition};
 pub use watcher::{ChangePage, Watcher};
 

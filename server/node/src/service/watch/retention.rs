@@ -4,22 +4,28 @@
 
 use std::time::Duration;
 
-use mainstay_engine::log::Log;
+use mainstay_engine::log::{Log, Slot};
 use mainstay_engine::space::Room;
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
+use mainstay_replication::driver::Driver;
 use mainstay_tasks::block_in_place;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::service::{RoleChecks, Service};
+use crate::service::RoleChecks;
 
 /// Time between two moves of the slot.
 const INTERVAL: Duration = Duration::from_millis(250);
 
-impl Service {
+/// The slot that retains the log for watches that start in the past.
+#[derive(Debug, Default)]
+pub(in crate::service) struct LogRetention(Mutex<Option<Slot>>);
+
+impl LogRetention {
     /// Retains the log of the last `window`, and releases what is older.
-    pub fn retain_window(&self, store: &Store, window: Duration) {
-        let mut slot = self.retained.lock();
+    pub(in crate::service) fn retain_window(&self, store: &Store, window: Duration) {
+        let mut slot = self.0.lock();
         let at = last_unneeded(store, window);
         match &*slot {
             Some(slot) if !slot.lost() => slot.advance(at),
@@ -28,9 +34,9 @@ impl Service {
     }
 
     /// Repeats [`Self::retain_window`] until `end` is canceled.
-    pub async fn retain_log(self, window: Duration, end: CancellationToken) {
+    pub(in crate::service) async fn keep_retaining(&self, driver: &Driver, window: Duration, end: CancellationToken) {
         loop {
-            if let Ok(store) = self.driver.require_store() {
+            if let Ok(store) = driver.require_store() {
                 block_in_place(|| self.retain_window(store, window));
             }
             if tokio::time::timeout_at(mainstay_tasks::periodic::next(INTERVAL), end.cancelled()).await.is_ok() {

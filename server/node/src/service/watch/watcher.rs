@@ -170,7 +170,7 @@ impl Watcher {
                 Ok(page) => page,
                 Err(overrun) => {
                     self.reader = None;
-                    let _thread = self.service.read_threads.after(overrun).await;
+                    let _thread = self.service.reads.threads.after(overrun).await;
                     let large_reads = self.service.large_reads.clone();
                     let page = block_in_place(|| large_reads.run(|| self.try_read(id, upto, has_memory)));
                     // The reader's buffer may hold the next large record.
@@ -215,7 +215,7 @@ impl Watcher {
             Err(gone @ Error::LogGone { oldest, .. }) if unread.first < oldest && self.may_rebuild => {
                 let last = upto.min(oldest.prev());
                 let rebuilt = block_in_place(|| rebuild(&self.store, &range, unread.first, last));
-                return Ok((rebuilt.map_err(|e| self.service.read_failed(e))?.ok_or(gone)?, last));
+                return Ok((rebuilt.map_err(Failure::of_read)?.ok_or(gone)?, last));
             }
             chunk => chunk?,
         };

@@ -1,27 +1,24 @@
 //! Waits for the acknowledgements of writes that are in the log.
 //!
-//! One wait on a watermark serves many writes. If the outcome of a write is unknown, the client gets an `Indeterminate`
-//! failure, never another one \[I1\].
+//! One wait on a watermark serves many writes. A record in the log may still be committed after a timeout or a failover. So a wait
+//! that ends early returns an `Indeterminate` failure, never another one \[I1\].
 
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use mainstay_engine::watermark::Closed;
 use mainstay_engine::{Epoch, Lsn, Position};
 use mainstay_proto::typed::Level;
+use mainstay_replication::driver::Driver;
 use mainstay_tasks::block_in_place;
 use tokio::time::{Instant, Sleep};
 
-use super::admit::ArchiveState;
+use super::AckHistory;
 use super::request::OperationResults;
 use crate::service::{Ack, AppendedWrite, Code, Failure, RetryClass, RoleChecks, Service};
-
-/// Maximum time before its deadline at which a write stops waiting for an archive that cannot protect it yet.
-const REASON_MARGIN_MAX: Duration = Duration::from_millis(250);
 
 /// What a write has reached when it is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +129,7 @@ impl<T> UnacknowledgedWrites<T> {
             }
             let ended = tokio::select! {
                 biased;
-                reached = self.service.reached(self.ack, first.position.lsn) => {
+                reached = until_reached(&self.service.driver, self.ack, first.position.lsn) => {
                     reached.err().map(|Closed| "the node is stopping")
                 }
                 _ = early.reached(first.position.lsn), if may_be_early => None,
@@ -154,16 +151,16 @@ impl<T> UnacknowledgedWrites<T> {
         let service = &self.service;
         let ack = self.ack;
         let now = Instant::now();
-        let at = service.level(ack);
+        let at = last_reached(&service.driver, ack);
         let early = service.driver.acknowledged().get();
         let is_reached = |w: &AppendedWrite| w.position.lsn <= at || w.terms.may_be_lost && w.position.lsn <= early;
         let reached = self.writes.iter().take_while(|(_, w)| is_reached(w)).count();
-        let acknowledged = self.writes.drain(..reached).map(|(tag, w)| {
+        let outcomes = self.writes.drain(..reached).map(|(tag, w)| {
             // An early acknowledgement must not name a level that the write has not reached [I1].
             let level = if w.position.lsn <= at { w.terms.level() } else { AckLevel::Local };
-            (tag, service.acknowledged(w, level))
+            (tag, acknowledged(&service.driver, &service.acks, w, level))
         });
-        let mut decided: Vec<_> = acknowledged.collect();
+        let mut decided: Vec<_> = outcomes.collect();
         if ended.is_none() && now < self.deadline {
             return decided;
         }
@@ -190,134 +187,72 @@ pub(super) fn indeterminate_failure(position: &Position, why: &str) -> Failure {
     Failure::new(Code::Indeterminate, RetryClass::Indeterminate, text)
 }
 
-impl Service {
-    pub(super) async fn until_acknowledged(&self, write: AppendedWrite) -> WriteOutcome {
-        let mut waiting = UnacknowledgedWrites::new(self.clone(), write.terms.ack);
-        waiting.push((), write);
-        loop {
-            if let Some(((), outcome)) = waiting.next().await.pop() {
-                return outcome;
-            }
+/// Waits for the acknowledgement of a single write.
+pub(super) async fn until_acknowledged(service: &Service, write: AppendedWrite) -> WriteOutcome {
+    let mut waiting = UnacknowledgedWrites::new(service.clone(), write.terms.ack);
+    waiting.push((), write);
+    loop {
+        if let Some(((), outcome)) = waiting.next().await.pop() {
+            return outcome;
         }
     }
+}
 
-    /// Waits until the commit of a write means that no failover loses it.
-    pub(super) async fn until_replicated(&self, write: &AppendedWrite) -> Result<(), Failure> {
-        let why = tokio::select! {
-            biased;
-            () = self.driver.until_role_ends(write.epoch) => "this node is no longer the primary",
-            reached = self.driver.replicated().reached(write.position.lsn) => match reached {
-                Ok(_) => return Ok(()),
-                Err(Closed) => "the node is stopping",
-            },
-            () = tokio::time::sleep_until(write.deadline) => "too few replicas have stored it in time",
-        };
-        Err(indeterminate_failure(&write.position, why))
-    }
+/// Waits until the commit of a write means that no failover loses it.
+pub(super) async fn until_replicated(driver: &Driver, write: &AppendedWrite) -> Result<(), Failure> {
+    let why = tokio::select! {
+        biased;
+        () = driver.until_role_ends(write.epoch) => "this node is no longer the primary",
+        reached = driver.replicated().reached(write.position.lsn) => match reached {
+            Ok(_) => return Ok(()),
+            Err(Closed) => "the node is stopping",
+        },
+        () = tokio::time::sleep_until(write.deadline) => "too few replicas have stored it in time",
+    };
+    Err(indeterminate_failure(&write.position, why))
+}
 
-    /// Waits until a restore could return a record. That takes a base backup, too. Returns the end of the archive.
-    async fn until_restorable(&self, lsn: Lsn) -> Result<Lsn, Closed> {
-        let end = self.until_uploaded(lsn).await?;
-        self.limits.has_base.subscribe().wait_for(|has_base| *has_base).await.map_err(|_| Closed)?;
-        Ok(end)
+/// Waits until a record fulfills the condition for an acknowledgement.
+async fn until_reached(driver: &Driver, ack: Ack, lsn: Lsn) -> Result<(), Closed> {
+    let Ok(store) = driver.require_store() else { return Err(Closed) };
+    if ack == Ack::Local {
+        return store.durable().reached(lsn).await.map(drop);
     }
+    // Only committed records are applied. After the acknowledgement, the client must be able to read its write.
+    store.applied().reached(lsn).await.map(drop)
+}
 
-    /// Says why a restore could not return a record, unless the archive is only behind.
-    fn archive_obstacle(&self, lsn: Lsn) -> Option<&'static str> {
-        if let Some(why) = self.limits.archive_state().obstacle() {
-            return Some(why);
-        }
-        (self.archived.get() >= lsn).then_some("no restore is possible until the first base backup is complete")
+/// The last LSN that fulfills the condition for an acknowledgement.
+fn last_reached(driver: &Driver, ack: Ack) -> Lsn {
+    let Ok(store) = driver.require_store() else { return Lsn::ZERO };
+    match ack {
+        Ack::Local => store.durable().get(),
+        Ack::Committed | Ack::Archived => store.applied().get(),
     }
+}
 
-    /// Waits until a restore could return a committed write.
-    pub(super) async fn until_archived(
-        &self,
-        position: &Position,
-        epoch: Epoch,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        let too_late = async {
-            // At the deadline, the client stops listening. So it must get the reason a little earlier.
-            let margin = (deadline.saturating_duration_since(Instant::now()) / 10).min(REASON_MARGIN_MAX);
-            tokio::time::sleep_until(deadline - margin).await;
-            if let Some(obstacle) = self.archive_obstacle(position.lsn) {
-                return obstacle;
-            }
-            tokio::time::sleep_until(deadline).await;
-            "it was not archived in time"
-        };
-        let why = tokio::select! {
-            biased;
-            reached = self.until_restorable(position.lsn) => match reached {
-                Ok(_) => return Ok(()),
-                Err(_) => "the node is stopping",
-            },
-            () = self.driver.until_role_ends(epoch) => "this node is no longer the primary",
-            why = too_late => why,
-        };
-        Err(indeterminate_failure(position, why))
+/// Returns the outcome of a write whose LSN has reached `level`.
+fn acknowledged(driver: &Driver, acks: &AckHistory, write: AppendedWrite, level: AckLevel) -> WriteOutcome {
+    let commit = last_reached(driver, Ack::Committed).min(write.position.lsn);
+    if !is_in_log(driver, &write) {
+        return Err(indeterminate_failure(&write.position, "another node became the primary"));
     }
+    // A stopping node waits for the commit of its early acknowledgements, so it must give no further ones.
+    if commit < write.position.lsn && !acks.allow_early(write.epoch, write.position.lsn) {
+        return Err(indeterminate_failure(&write.position, "the node is stopping"));
+    }
+    let degraded = driver.cluster().is_degraded;
+    let OperationResults { incremented, skipped } = write.results;
+    Ok(AcknowledgedWrite { position: write.position, level, commit, degraded, incremented, skipped })
+}
 
-    /// Waits until a restore could return everything that is acknowledged now.
-    ///
-    /// # Errors
-    /// There is no repository, this node is not the primary, or the wait takes longer than `timeout`.
-    pub async fn wait_archived(&self, timeout: Duration) -> Result<Lsn, Failure> {
-        if self.limits.archive_state() == ArchiveState::Off {
-            return Err(Failure::new(Code::NoRepository, RetryClass::NeverRetry, "no repository is configured"));
-        }
-        let (store, _, _) = self.driver.require_primary()?;
-        let target = self.acks.last(store);
-        if let Ok(Ok(at)) = tokio::time::timeout(timeout, self.until_restorable(target)).await {
-            return Ok(at);
-        }
-        let behind =
-            || format!("the archive has reached LSN {}, not yet {target}; see `mainstay status`", self.archived.get());
-        let text = self.archive_obstacle(target).map_or_else(behind, str::to_owned);
-        Err(Failure::new(Code::Archive, RetryClass::NotExecuted, text))
+/// Checks that the log still contains this record. If another node became the primary, the watermark may have
+/// reached this LSN with a different record.
+fn is_in_log(driver: &Driver, write: &AppendedWrite) -> bool {
+    if driver.require_primary().is_ok_and(|(_, now, _)| now == write.epoch) {
+        return true;
     }
-
-    /// Waits until a record fulfills the condition for an acknowledgement.
-    async fn reached(&self, ack: Ack, lsn: Lsn) -> Result<(), Closed> {
-        let Ok(store) = self.driver.require_store() else { return Err(Closed) };
-        if ack == Ack::Local {
-            return store.durable().reached(lsn).await.map(drop);
-        }
-        // Only committed records are applied. After the acknowledgement, the client must be able to read its write.
-        store.applied().reached(lsn).await.map(drop)
-    }
-
-    /// The last LSN that fulfills the condition for an acknowledgement.
-    fn level(&self, ack: Ack) -> Lsn {
-        let Ok(store) = self.driver.require_store() else { return Lsn::ZERO };
-        match ack {
-            Ack::Local => store.durable().get(),
-            Ack::Committed | Ack::Archived => store.applied().get(),
-        }
-    }
-
-    fn acknowledged(&self, write: AppendedWrite, level: AckLevel) -> WriteOutcome {
-        let commit = self.level(Ack::Committed).min(write.position.lsn);
-        if !self.is_in_log(&write) {
-            return Err(indeterminate_failure(&write.position, "another node became the primary"));
-        }
-        if commit < write.position.lsn && !self.acks.allow_early(write.epoch, write.position.lsn) {
-            return Err(indeterminate_failure(&write.position, "the node is stopping"));
-        }
-        let degraded = self.driver.cluster().is_degraded;
-        let OperationResults { incremented, skipped } = write.results;
-        Ok(AcknowledgedWrite { position: write.position, level, commit, degraded, incremented, skipped })
-    }
-
-    /// Checks that the log still contains this record. If another node became the primary, the watermark may have
-    /// reached this LSN with a different record.
-    fn is_in_log(&self, write: &AppendedWrite) -> bool {
-        if self.driver.require_primary().is_ok_and(|(_, now, _)| now == write.epoch) {
-            return true;
-        }
-        let Ok(store) = self.driver.require_store() else { return false };
-        let found = block_in_place(|| store.log().position_at(write.position.lsn));
-        found.is_ok_and(|p| p.is_some_and(|p| p.epoch == write.position.epoch && p.chain == write.position.chain))
-    }
+    let Ok(store) = driver.require_store() else { return false };
+    let found = block_in_place(|| store.log().position_at(write.position.lsn));
+    found.is_ok_and(|p| p.is_some_and(|p| p.epoch == write.position.epoch && p.chain == write.position.chain))
 }

@@ -4,17 +4,15 @@
 //! [`Service::until_admissible`], and a check to [`Service::check_after_waits`]. Say in [`WriteSource`] whom it applies to.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use mainstay_engine::Epoch;
 use mainstay_engine::store::{SizeClass, Store, WriteId};
-use mainstay_replication::driver::RoleName;
-use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use mainstay_replication::driver::{Driver, RoleName};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::backlog::ArchiveBacklog;
+use super::archive::ArchiveGate;
 use super::session;
 use crate::config::Config;
 use crate::limits::Limit;
@@ -26,41 +24,11 @@ use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
 const WRITES_BYTES_MIN: u64 = 64 << 20;
 /// Minimum size with which a write counts, in KiB. So the memory limit also limits the number of writes.
 const WRITE_KIB_MIN: usize = 16;
-/// Maximum number of writes that wait for the archive. They are committed, so they must not keep others from writing.
-const ARCHIVE_WAITS_MAX: usize = 4096;
 /// Maximum time that a write waits for another node to take over.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time that compaction, the replicas or the archive hold back a write. Clients wait longer by default, so they learn that
 /// nothing was written.
-const HOLD_MAX: Duration = Duration::from_secs(4);
-
-/// Whether this node can archive writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ArchiveState {
-    /// The node has no repository, or is a trial.
-    Off,
-    /// The node is restored, and does not archive yet. It may become the successor of its cluster.
-    Undecided,
-    /// The node archives while it is the primary.
-    On,
-    /// Another cluster has taken over the repository.
-    Fenced,
-}
-
-impl ArchiveState {
-    /// Why writes wait for the archive in vain, and what to do.
-    pub(super) const fn obstacle(self) -> Option<&'static str> {
-        match self {
-            Self::Off | Self::On => None,
-            Self::Undecided => Some(
-                "this restored node archives nothing until it is the successor of the old cluster. It waits until that cluster has been \
-                 silent for a minute, and until it has seen the repository work for 15 s. If that cluster is gone, start this node with \
-                 --take-over to skip the wait; `mainstay status` shows the state",
-            ),
-            Self::Fenced => Some("another cluster has taken over the repository; `mainstay status` says what to do"),
-        }
-    }
-}
+pub(super) const HOLD_MAX: Duration = Duration::from_secs(4);
 
 /// Where a write comes from. This alone decides which checks apply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,46 +120,31 @@ pub(super) struct WritePermits {
 }
 
 #[derive(Debug)]
-pub(in crate::service) struct WriteLimits {
+pub(super) struct WriteLimits {
     /// One permit for each KiB of unacknowledged writes.
     memory: Arc<Semaphore>,
-    archive_waits: Arc<Semaphore>,
     /// The writes that wait for compaction, in the order of their arrival.
     queues: [tokio::sync::Mutex<()>; SizeClass::COUNT],
-    archive_state: Mutex<ArchiveState>,
-    /// Whether the repository has a base backup from which a restore reaches what this node archives.
-    pub(super) has_base: watch::Sender<bool>,
-    /// Set if writes wait for an archive that is behind.
-    backlog: Mutex<Option<ArchiveBacklog>>,
-    /// Whether `backlog` is set, so that writes need not lock it.
-    has_backlog: AtomicBool,
 }
 
 impl WriteLimits {
     /// Creates limits that let unacknowledged writes use as much memory as the store.
-    pub(in crate::service) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
         let kib = usize::try_from(config.memory_limit.max(WRITES_BYTES_MIN) / 1024).unwrap_or(usize::MAX);
-        Self {
-            memory: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))),
-            archive_waits: Arc::new(Semaphore::new(ARCHIVE_WAITS_MAX)),
-            queues: Default::default(),
-            archive_state: Mutex::new(ArchiveState::Off),
-            has_base: watch::Sender::new(false),
-            backlog: Mutex::default(),
-            has_backlog: AtomicBool::new(false),
-        }
-    }
-
-    pub(super) fn archive_state(&self) -> ArchiveState {
-        *self.archive_state.lock()
+        Self { memory: Arc::new(Semaphore::new(kib.min(Semaphore::MAX_PERMITS))), queues: Default::default() }
     }
 
     /// Checks a write without looking at the state of the node, and counts it as waiting.
-    fn reserve(&self, admission: &AdmissionRequest, arrivals: &IncompleteRequests) -> Result<WritePermits, Failure> {
+    fn reserve(
+        &self,
+        admission: &AdmissionRequest,
+        archive: &ArchiveGate,
+        arrivals: &IncompleteRequests,
+    ) -> Result<WritePermits, Failure> {
         if admission.is_empty {
             return Err(Failure::bad("the write contains no operation"));
         }
-        let archive_wait = admission.needs_archive.then(|| self.reserve_archive_wait()).transpose()?;
+        let archive_wait = admission.needs_archive.then(|| archive.reserve_wait()).transpose()?;
         let kib = u32::try_from((admission.bytes / 1024 + 1).max(WRITE_KIB_MIN)).unwrap_or(u32::MAX);
         let memory =
             (admission.source != WriteSource::Link).then(|| Arc::clone(&self.memory).try_acquire_many_owned(kib));
@@ -202,17 +155,43 @@ impl WriteLimits {
         Ok(WritePermits { _memory: memory, _arrival: arrival, archive_wait })
     }
 
-    fn reserve_archive_wait(&self) -> Result<OwnedSemaphorePermit, Failure> {
-        if self.archive_state() == ArchiveState::Off {
-            let text = "the server has no repository of its own, so it cannot acknowledge a write as archived; use another level";
-            return Err(Failure::new(Code::NoRepository, RetryClass::NeverRetry, text));
+    /// Waits until flush and compaction have room for these writes. Refuses those that add data if that takes too long.
+    async fn until_compaction_allows(
+        &self,
+        store: &Store,
+        requests: &[AdmissionRequest],
+        reserved: &mut [Result<WritePermits, Failure>],
+    ) {
+        let paced = requests.iter().zip(reserved).filter(|(d, r)| r.is_ok() && d.source.waits_for_compaction());
+        let (deletes, puts): (Vec<_>, Vec<_>) = paced.partition(|(admission, _)| admission.only_deletes);
+        let [deleted, bytes] =
+            [&deletes, &puts].map(|writes| writes.iter().map(|(admission, _)| admission.bytes).sum());
+        let end =
+            puts.iter().map(|(admission, _)| admission.deadline).max().map(|last| last.min(Instant::now() + HOLD_MAX));
+        let pause = async |delay: Duration| {
+            if !delay.is_zero() {
+                sleep(delay).await;
+            }
+            delay
+        };
+        if deleted > 0 {
+            pause(store.pace(deleted)).await;
         }
-        let text = "too many writes are waiting for the archive; try again later, or use another level";
-        Arc::clone(&self.archive_waits).try_acquire_owned().map_err(|_| Failure::at_limit(Limit::ArchiveWaits, text))
+        let turn = async {
+            let _first = self.queues[SizeClass::of(bytes).index()].lock().await;
+            while !pause(store.try_pace(bytes)).await.is_zero() {}
+        };
+        if let Some(end) = end
+            && timeout_at(end, turn).await.is_err()
+        {
+            let text =
+                "clients write faster than this node can compact its tables; try again later, or write more slowly";
+            puts.into_iter().for_each(|(_, permits)| *permits = Err(overloaded(text)));
+        }
     }
 }
 
-fn overloaded(text: &str) -> Failure {
+pub(super) fn overloaded(text: &str) -> Failure {
     Failure::new(Code::Overloaded, RetryClass::NotExecuted, text)
 }
 
@@ -221,24 +200,9 @@ pub(super) fn timed_out() -> Failure {
 }
 
 impl Service {
-    /// Sets whether this node archives, and how far writes may be ahead of the archive.
-    pub(crate) fn set_archive(&self, archiving: ArchiveState, enforced_rpo: Option<Duration>) {
-        let mut backlog = self.limits.backlog.lock();
-        if backlog.as_ref().map(ArchiveBacklog::rpo) != enforced_rpo {
-            *backlog = enforced_rpo.map(ArchiveBacklog::new);
-        }
-        self.limits.has_backlog.store(enforced_rpo.is_some(), Ordering::Relaxed);
-        *self.limits.archive_state.lock() = archiving;
-    }
-
-    /// Sets whether the repository has a base backup from which a restore reaches what this node archives.
-    pub(crate) fn set_has_base(&self, has_base: bool) {
-        self.limits.has_base.send_replace(has_base);
-    }
-
     /// Waits until this node can append a write.
     pub(crate) async fn admit(&self, request: AdmissionRequest) -> Result<AdmissionTicket<'_>, Failure> {
-        let mut reserved = [Ok(self.limits.reserve(&request, &self.arrivals)?)];
+        let mut reserved = [Ok(self.reserve(&request)?)];
         let writable = self.until_admissible(&[request], &mut reserved).await;
         let [permits] = reserved;
         self.ticket(request, permits, &writable, Instant::now())
@@ -246,14 +210,17 @@ impl Service {
 
     /// Waits until this node can append some writes. They wait together, and each has its own result.
     pub(super) async fn admit_all(&self, requests: &[AdmissionRequest]) -> Vec<Result<AdmissionTicket<'_>, Failure>> {
-        let mut reserved: Vec<_> =
-            requests.iter().map(|request| self.limits.reserve(request, &self.arrivals)).collect();
+        let mut reserved: Vec<_> = requests.iter().map(|request| self.reserve(request)).collect();
         if reserved.iter().all(Result::is_err) {
             return reserved.into_iter().filter_map(Result::err).map(Err).collect();
         }
         let writable = self.until_admissible(requests, &mut reserved).await;
         let now = Instant::now();
         requests.iter().zip(reserved).map(|(request, permits)| self.ticket(*request, permits, &writable, now)).collect()
+    }
+
+    fn reserve(&self, request: &AdmissionRequest) -> Result<WritePermits, Failure> {
+        self.writes.limits.reserve(request, &self.archive, &self.arrivals)
     }
 
     /// Has all waits of the admission. A failure applies to all writes. Only compaction refuses single ones, in `reserved`.
@@ -267,7 +234,7 @@ impl Service {
             self.stamps.until_started(store).await?;
         }
         if store.is_pacing() {
-            Box::pin(self.until_compaction_allows(store, requests, reserved)).await;
+            Box::pin(self.writes.limits.until_compaction_allows(store, requests, reserved)).await;
             // A switchover may have begun meanwhile.
             epoch = self.until_writable().await?.epoch;
         }
@@ -276,8 +243,8 @@ impl Service {
                 requests.iter().zip(&*reserved).filter(|(request, permits)| permits.is_ok() && applies(request.source));
             counted.map(|(request, _)| request.bytes).sum()
         };
-        self.until_replicas_allow(epoch, bytes(WriteSource::waits_for_replicas)).await?;
-        self.until_archive_allows(store, epoch, bytes(WriteSource::waits_for_archive)).await?;
+        until_replicas_allow(&self.driver, epoch, bytes(WriteSource::waits_for_replicas)).await?;
+        self.archive.until_room(&self.driver, store, epoch, bytes(WriteSource::waits_for_archive)).await?;
         Ok(WritableStore { store, epoch })
     }
 
@@ -334,83 +301,19 @@ impl Service {
         let (store, epoch, _) = self.driver.require_primary()?;
         Ok(WritableStore { store, epoch })
     }
+}
 
-    /// Waits until flush and compaction have room for these writes. Refuses those that add data if that takes too long.
-    async fn until_compaction_allows(
-        &self,
-        store: &Store,
-        requests: &[AdmissionRequest],
-        reserved: &mut [Result<WritePermits, Failure>],
-    ) {
-        let paced = requests.iter().zip(reserved).filter(|(d, r)| r.is_ok() && d.source.waits_for_compaction());
-        let (deletes, puts): (Vec<_>, Vec<_>) = paced.partition(|(admission, _)| admission.only_deletes);
-        let [deleted, bytes] =
-            [&deletes, &puts].map(|writes| writes.iter().map(|(admission, _)| admission.bytes).sum());
-        let end =
-            puts.iter().map(|(admission, _)| admission.deadline).max().map(|last| last.min(Instant::now() + HOLD_MAX));
-        let pause = async |delay: Duration| {
-            if !delay.is_zero() {
-                sleep(delay).await;
-            }
-            delay
-        };
-        if deleted > 0 {
-            pause(store.pace(deleted)).await;
-        }
-        let turn = async {
-            let _first = self.limits.queues[SizeClass::of(bytes).index()].lock().await;
-            while !pause(store.try_pace(bytes)).await.is_zero() {}
-        };
-        if let Some(end) = end
-            && timeout_at(end, turn).await.is_err()
-        {
-            let text =
-                "clients write faster than this node can compact its tables; try again later, or write more slowly";
-            puts.into_iter().for_each(|(_, permits)| *permits = Err(overloaded(text)));
-        }
+/// Waits while the replicas are `max_lag` behind.
+async fn until_replicas_allow(driver: &Driver, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
+    if bytes == 0 || !driver.holds_writes() {
+        return Ok(());
     }
-
-    /// Waits while the replicas are `max_lag` behind.
-    async fn until_replicas_allow(&self, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
-        if bytes == 0 || !self.driver.holds_writes() {
-            return Ok(());
-        }
-        if timeout(HOLD_MAX, self.driver.until_writes_are_free()).await.is_err() {
-            let text =
-                "the replicas are behind, and max_lag holds back writes until they have caught up; try again later";
-            return Err(overloaded(text));
-        }
-        let (_, now, _) = self.driver.require_primary()?;
-        if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
+    if timeout(HOLD_MAX, driver.until_writes_are_free()).await.is_err() {
+        let text = "the replicas are behind, and max_lag holds back writes until they have caught up; try again later";
+        return Err(overloaded(text));
     }
-
-    /// Waits until the archive has room for writes of this size, and counts them in its backlog.
-    async fn until_archive_allows(&self, store: &Store, epoch: Epoch, bytes: usize) -> Result<(), Failure> {
-        if bytes == 0 || !self.limits.has_backlog.load(Ordering::Relaxed) {
-            return Ok(());
-        }
-        let end = Instant::now() + HOLD_MAX;
-        loop {
-            let archived = self.archived.get();
-            let last = store.log().last().lsn;
-            if self.limits.backlog.lock().as_mut().is_none_or(|b| b.try_add(bytes, last, archived, Instant::now())) {
-                return Ok(());
-            }
-            let progress = tokio::select! {
-                progress = timeout_at(end, self.until_uploaded(archived.next())) => progress,
-                () = self.driver.until_role_ends(epoch) => {
-                    return Err(Failure::new(Code::NotPrimary, RetryClass::NotExecuted, "this node is no longer the primary"));
-                }
-            };
-            if !matches!(progress, Ok(Ok(_))) {
-                if let Some(why) = self.limits.archive_state().obstacle() {
-                    return Err(Failure::not_ready(format!("recovery.enforce_rpo holds back writes, and {why}")));
-                }
-                let text = "the archive is behind, and recovery.enforce_rpo holds back writes until it has caught up; try again later";
-                return Err(overloaded(text));
-            }
-        }
-    }
+    let (_, now, _) = driver.require_primary()?;
+    if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
 }
 
 #[cfg(test)]

@@ -12,14 +12,12 @@ use super::acknowledge::indeterminate_failure;
 use super::ranges::RangeChecker;
 use super::request::{OperationResults, Precondition};
 use super::session::{self, AttemptKind};
-use super::transaction::etcd_field;
+use super::transaction::{decide_and_append, etcd_field};
 use super::{EpochLsn, ExecutedWrite, RejectedWrite};
 use crate::service::metadata::PortableMetadata;
-use crate::service::stamps::{StampClock, add_part};
+use crate::service::stamps::{StampClock, StampState, add_part};
 use crate::service::system_keys::SystemKey;
-use crate::service::{
-    Abort, Code, CurrentValue, Failure, RetryClass, Service, Write, lease, lease_exists, put_next_version,
-};
+use crate::service::{Abort, Code, CurrentValue, Failure, RetryClass, Write, lease, lease_exists, put_next_version};
 
 /// Maximum length of a value in a failure. gRPC sends it in a header, and headers must be short.
 const CURRENT_VALUE_MAX: usize = 4096;
@@ -35,41 +33,39 @@ struct Decision {
     results: OperationResults,
 }
 
-impl Service {
-    /// Appends a write that reads first, unless an earlier attempt has appended it.
-    pub(super) fn append_as_transaction(
-        &self,
-        store: &Store,
-        epoch: Epoch,
-        write: &Write,
-        attempt: AttemptKind,
-    ) -> Result<ExecutedWrite, RejectedWrite> {
-        let mut ranges = RangeChecker::prepare(store, epoch, write)?;
-        let absent_at = rewritten_keys_absent_at(store, write);
-        let done = self.decide_and_append(store, epoch, write.id, |newest, batch| {
-            if attempt == AttemptKind::Unknown
-                && let Some(position) = session::earlier_attempt(newest, write.id, write.unanswered)?
-            {
-                return Ok(Decision { earlier: Some(position), results: earlier_results(newest, write, &position)? });
-            }
-            check_conditions(newest, write, &mut ranges)?;
-            // Linked clusters keep an increment apart from the number, so that concurrent increments add up.
-            let clock = if write.increments.is_empty() { None } else { self.stamps.clock(store, epoch, newest)? };
-            let results = execute(newest, write, absent_at, clock, store.session_expiry(newest.time()), batch)?;
-            Ok(Decision { earlier: None, results })
-        })?;
-        let mut depends_on = Some(EpochLsn { epoch, lsn: done.depends_on });
-        // The data may allow the write later, when a delayed attempt arrives. The lock of the session keeps that out until now.
-        if write.unanswered > 0 && write.id.session != 0 && done.result.as_ref().is_err_and(Failure::depends_on_data) {
-            let fence = store.append_as(session::fence(write.id, write.unanswered), epoch, &Batch::new(), &[]);
-            let fence = fence.map_err(|e| self.append_failed(e))?;
-            depends_on = Some(EpochLsn { epoch, lsn: fence.lsn });
+/// Appends a write that reads first, unless an earlier attempt has appended it.
+pub(super) fn append_as_transaction(
+    stamps: &StampState,
+    store: &Store,
+    epoch: Epoch,
+    write: &Write,
+    attempt: AttemptKind,
+) -> Result<ExecutedWrite, RejectedWrite> {
+    let mut ranges = RangeChecker::prepare(store, epoch, write)?;
+    let absent_at = rewritten_keys_absent_at(store, write);
+    let done = decide_and_append(stamps, store, epoch, write.id, |newest, batch| {
+        if attempt == AttemptKind::Unknown
+            && let Some(position) = session::earlier_attempt(newest, write.id, write.unanswered)?
+        {
+            return Ok(Decision { earlier: Some(position), results: earlier_results(newest, write, &position)? });
         }
-        let Decision { earlier, results } = done.result.map_err(|failure| RejectedWrite { failure, depends_on })?;
-        let empty = || Failure::bad("the write contains no operation");
-        let position = done.position.or(earlier).ok_or_else(empty)?;
-        Ok(ExecutedWrite { position, results })
+        check_conditions(newest, write, &mut ranges)?;
+        // Linked clusters keep an increment apart from the number, so that concurrent increments add up.
+        let clock = if write.increments.is_empty() { None } else { stamps.clock(store, epoch, newest)? };
+        let results = execute(newest, write, absent_at, clock, store.session_expiry(newest.time()), batch)?;
+        Ok(Decision { earlier: None, results })
+    })?;
+    let mut depends_on = Some(EpochLsn { epoch, lsn: done.depends_on });
+    // The data may allow the write later, when a delayed attempt arrives. The lock of the session keeps that out until now.
+    if write.unanswered > 0 && write.id.session != 0 && done.result.as_ref().is_err_and(Failure::depends_on_data) {
+        let fence = store.append_as(session::fence(write.id, write.unanswered), epoch, &Batch::new(), &[]);
+        let fence = fence.map_err(Failure::of_append)?;
+        depends_on = Some(EpochLsn { epoch, lsn: fence.lsn });
     }
+    let Decision { earlier, results } = done.result.map_err(|failure| RejectedWrite { failure, depends_on })?;
+    let empty = || Failure::bad("the write contains no operation");
+    let position = done.position.or(earlier).ok_or_else(empty)?;
+    Ok(ExecutedWrite { position, results })
 }
 
 /// Returns an LSN at which no key that a write rewrites had a value, as is usual in an import. The transaction then needs no table

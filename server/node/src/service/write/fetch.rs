@@ -170,7 +170,7 @@ impl<'a> Attempts<'a> {
         mut attempt: impl FnMut(&mut WriteGroup<'_>) -> Result<T, E>,
     ) -> Result<T, E> {
         let service = self.service;
-        let pool = &service.fetch_pool;
+        let pool = &service.writes.fetch_pool;
         let blocks = match &mut self.fetched {
             Some(blocks) => blocks,
             unset @ None => {
@@ -235,7 +235,7 @@ mod tests {
         assert_eq!(node.fs.class_count(OpClass::Read) - reads, 74);
         let (found, ..) = node.service.get(&keys, ReadOptions::default()).await.unwrap();
         assert_eq!(found.iter().filter(|entry| entry.value == "new").count(), 74);
-        assert_eq!(node.service.fetch_pool.memory.available_permits(), BYTES_MAX);
+        assert_eq!(node.service.writes.fetch_pool.memory.available_permits(), BYTES_MAX);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,14 +1,16 @@
 //! The write path: admission, the log, the acknowledgement.
 //!
 //! This file has these steps from top to bottom. `admit` has all checks and waits that come before the log, `execute` the writes
-//! that read first, `fetch` their waits for the disk, and `acknowledge` the wait for the commit. If the outcome is unknown, the client
-//! gets an `Indeterminate` failure, never another one: it must not believe that a write in the log was not executed \[I1\].
+//! that read first, `fetch` their waits for the disk, `acknowledge` the wait for the commit, and `archive` the waits for the
+//! archive. If the outcome is unknown, the client gets an `Indeterminate` failure, never another one: it must not believe that a write
+//! in the log was not executed \[I1\].
 //!
 //! The calls of `stamps` serve linked clusters, and change nothing in a cluster that never had a link. That module lists them.
 
 mod ack_history;
 mod acknowledge;
 mod admit;
+mod archive;
 mod backlog;
 mod execute;
 mod fetch;
@@ -20,26 +22,53 @@ mod request;
 mod session;
 mod transaction;
 
+use std::sync::Arc;
+
 use mainstay_engine::store::WriteGroup;
 use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
+use mainstay_replication::driver::Driver;
 use tokio::time::Instant;
 
-use super::{Failure, RetryClass, Service};
+use super::{Failure, RetryClass, RoleChecks, Service};
+use crate::config::Config;
+use crate::events::EventLog;
 pub(crate) use ack_history::AckHistory;
 pub use acknowledge::{AckLevel, AcknowledgedWrite, UnacknowledgedWrites, WriteOutcome};
-pub(crate) use admit::ArchiveState;
+use acknowledge::{until_acknowledged, until_replicated};
+pub(super) use admit::WritableStore;
 pub use admit::{AdmissionRequest, WriteSource};
-use admit::{AdmissionTicket, WritePermits};
-pub(super) use admit::{WritableStore, WriteLimits};
+use admit::{AdmissionTicket, WriteLimits, WritePermits};
+pub(super) use archive::ArchiveGate;
+pub(crate) use archive::ArchiveState;
 use fetch::{Attempts, KeysToFetch};
 pub(super) use fetch::{FetchPool, attempt_within};
-pub(super) use range_deletes::RangeDeleteReporter;
+use range_deletes::RangeDeleteReporter;
 pub use ranges::ScannedRange;
 pub use request::{Ack, Operation, Precondition, Write, deadline, deadline_after};
 use request::{AckTerms, OperationResults};
-use session::AttemptKind;
-pub(super) use session::RecentSessions;
+use session::{AttemptKind, RecentSessions};
+pub(super) use transaction::decide_and_append;
 pub use transaction::{Abort, TransactionResult, put_next_version};
+
+/// What the writes of a node share.
+#[derive(Debug)]
+pub(super) struct WriteState {
+    limits: WriteLimits,
+    sessions: RecentSessions,
+    fetch_pool: FetchPool,
+    range_deletes: Arc<RangeDeleteReporter>,
+}
+
+impl WriteState {
+    pub(super) fn new(config: &Config, driver: Arc<Driver>, events: EventLog) -> Self {
+        Self {
+            limits: WriteLimits::new(config),
+            sessions: RecentSessions::default(),
+            fetch_pool: FetchPool::default(),
+            range_deletes: Arc::new(RangeDeleteReporter::new(driver, events)),
+        }
+    }
+}
 
 /// The record of a write, and what its operations return.
 #[derive(Debug)]
@@ -105,7 +134,7 @@ impl Service {
     /// Returns the earliest possible commit timestamp of a write that starts now.
     #[must_use]
     pub fn now(&self) -> CommitTs {
-        self.driver.store().map_or(CommitTs(0), |s| s.time())
+        self.driver.cluster_time()
     }
 
     /// Executes a write and waits for the requested acknowledgement.
@@ -160,24 +189,24 @@ impl Service {
         group: &mut WriteGroup<'_>,
         write: &Write,
     ) -> Result<ExecutedWrite, RejectedWrite> {
-        self.sessions.append(epoch, write.id, |attempt| {
+        self.writes.sessions.append(epoch, write.id, |attempt| {
             // A plain put or delete reads nothing. Without links, its batch goes into the log as it is.
             if attempt == AttemptKind::First && write.conditions.is_empty() && !write.has_results() {
                 let stamped = |now| self.stamps.stamp_without_reading(epoch, &write.batch, now);
-                let appended = group.append_at_time(write.id, epoch, stamped).map_err(|e| self.append_failed(e))?;
+                let appended = group.append_at_time(write.id, epoch, stamped).map_err(Failure::of_append)?;
                 if let Some(position) = appended {
                     return Ok(ExecutedWrite::without_results(position));
                 }
             }
             // A transaction may take a while.
             group.release();
-            self.append_as_transaction(store, epoch, write, attempt)
+            execute::append_as_transaction(&self.stamps, store, epoch, write, attempt)
         })
     }
 
     fn appended(&self, write: &Write, ticket: AdmissionTicket<'_>, executed: ExecutedWrite) -> AppendedWrite {
         if let Some(caller) = &write.range_deleter {
-            self.report_range_delete_once_committed(caller, ticket.epoch, executed.position.lsn);
+            self.writes.range_deletes.report_once_committed(caller, ticket.epoch, executed.position.lsn);
         }
         AppendedWrite::new(ticket, executed, write.terms)
     }
@@ -201,13 +230,18 @@ impl Service {
         // The write gives back its memory with its commit, but counts as waiting until it is archived.
         let archive_wait = write.permits.archive_wait.take();
         if write.terms.waits_for_replicas {
-            self.until_replicated(&write).await?;
+            until_replicated(&self.driver, &write).await?;
         }
-        let written = self.until_acknowledged(write).await?;
+        let written = until_acknowledged(self, write).await?;
         if archive_wait.is_some() {
-            self.until_archived(&written.position, epoch, deadline).await?;
+            self.archive.until_archived(&self.driver, &written.position, epoch, deadline).await?;
         }
         Ok(written)
+    }
+
+    /// Emits the event for a committed transaction that deletes a range. `caller` is the subject of its sentence.
+    pub fn report_range_delete(&self, caller: &str, lsn: Lsn) {
+        self.writes.range_deletes.report(caller, lsn);
     }
 }
 

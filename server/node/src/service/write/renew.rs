@@ -41,7 +41,7 @@ impl Service {
         while let Some(first) = next {
             let renew = |newest: &Newest| renew(newest, first, store.session_expiry(newest.time()));
             let done = block_in_place(|| store.transact(WriteId::default(), epoch, renew));
-            let done = done.map_err(|e| self.append_failed(e))?;
+            let done = done.map_err(Failure::of_append)?;
             tokio::select! {
                 biased;
                 () = self.driver.until_role_ends(epoch) => return Err(Failure::epoch_ended()),

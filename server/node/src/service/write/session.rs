@@ -19,7 +19,7 @@ use crate::service::{Abort, Failure};
 const SESSIONS_MAX: usize = 1 << 16;
 
 #[derive(Debug, Default)]
-pub(in crate::service) struct RecentSessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
+pub(super) struct RecentSessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
 
 /// The sequence number of a session's last write, if it is known. It is valid in one epoch of this node as primary.
 type LastWrite = Mutex<Option<(Epoch, u64)>>;

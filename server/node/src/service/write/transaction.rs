@@ -1,7 +1,8 @@
 //! Transactions: a function reads the newest state and fills a batch, and no other write comes in between.
 //!
 //! The newest state includes records that are not committed yet, so transactions on one key do not wait for each other. But
-//! no client may learn of such a record \[I2\]: a result or a refusal leaves only when all that it depends on is committed.
+//! no client may learn of such a record, because a failover could remove it \[I2\]. So a result or a refusal leaves only when all that
+//! it depends on is committed.
 //!
 //! In the node, a *transaction* is always such a function. Three things are built on it: a write with conditions or increments
 //! (`execute.rs`), etcd's `Txn` request, and the commit of a client library's transaction, which is one write with conditions.
@@ -13,11 +14,13 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{Epoch, Error, Lsn, expiry};
 
 use super::ExecutedWrite;
+use super::acknowledge::until_acknowledged;
 use super::admit::{AdmissionRequest, AdmissionTicket};
 use super::fetch::{Attempts, KeysToFetch};
 use super::request::AckTerms;
 use crate::service::metadata::EtcdMetadata;
 use crate::service::read::CONFIRM_TIMEOUT;
+use crate::service::stamps::StampState;
 use crate::service::{AppendedWrite, Failure, ReadOptions, RoleChecks, Service, lease};
 
 /// Why the function of a transaction has stopped. Nothing is written.
@@ -114,7 +117,7 @@ impl Service {
         let AdmissionTicket { store, epoch, .. } = ticket;
         let to_fetch = || KeysToFetch { keys: keys(), deadline: admission.deadline };
         let attempt = |_: &mut WriteGroup<'_>| {
-            self.decide_and_append(store, epoch, WriteId::default(), |newest, batch| {
+            decide_and_append(&self.stamps, store, epoch, WriteId::default(), |newest, batch| {
                 let result = decide(newest, batch)?;
                 // `view` makes the result depend on the whole log, so the LSN is committed before a client learns of it.
                 Ok(TransactionResult { result, lsn: newest.view().lsn(), epoch })
@@ -126,41 +129,8 @@ impl Service {
             return done.result;
         };
         let appended = AppendedWrite::new(ticket, ExecutedWrite::without_results(position), AckTerms::COMMIT);
-        self.until_acknowledged(appended).await?;
+        until_acknowledged(self, appended).await?;
         Ok(TransactionResult { lsn: position.lsn, ..done.result? })
-    }
-
-    /// Runs a transaction without waiting for its commit.
-    pub(in crate::service) fn decide_and_append<T, E: From<Failure>>(
-        &self,
-        store: &Store,
-        epoch: Epoch,
-        id: WriteId,
-        mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
-    ) -> Result<Transacted<Result<T, E>>, Failure> {
-        let done = store.transact(id, epoch, |newest| {
-            let mut batch = Batch::new();
-            let decided = decide(newest, &mut batch);
-            lease::drop_replaced_entries(&mut batch)?;
-            match decided {
-                Ok(result) if batch.is_empty() => Ok((None, Ok(result))),
-                Ok(result) => match self.stamps.stamp(store, epoch, newest, batch) {
-                    Ok(batch) => Ok((Some(batch), Ok(result))),
-                    Err(Abort::Refused(refusal)) => Ok((None, Err(refusal.into()))),
-                    Err(Abort::Store(e)) => Err(e),
-                },
-                Err(Abort::Refused(refusal)) => Ok((None, Err(refusal))),
-                Err(Abort::Store(e)) => Err(e),
-            }
-        });
-        done.map_err(|e| self.append_failed(e))
-    }
-
-    pub(crate) fn append_failed(&self, e: Error) -> Failure {
-        match e {
-            Error::Record(_) => Failure::epoch_ended(),
-            e => self.read_failed(e),
-        }
     }
 
     /// Waits until the result of a transaction that wrote nothing is final: the records that it depends on are committed,
@@ -180,4 +150,30 @@ impl Service {
         let (_, now) = self.view(ReadOptions::default()).await?;
         if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
     }
+}
+
+/// Runs a transaction without waiting for its commit.
+pub(in crate::service) fn decide_and_append<T, E: From<Failure>>(
+    stamps: &StampState,
+    store: &Store,
+    epoch: Epoch,
+    id: WriteId,
+    mut decide: impl FnMut(&Newest, &mut Batch) -> Result<T, Abort<E>>,
+) -> Result<Transacted<Result<T, E>>, Failure> {
+    let done = store.transact(id, epoch, |newest| {
+        let mut batch = Batch::new();
+        let decided = decide(newest, &mut batch);
+        lease::drop_replaced_entries(&mut batch)?;
+        match decided {
+            Ok(result) if batch.is_empty() => Ok((None, Ok(result))),
+            Ok(result) => match stamps.stamp(store, epoch, newest, batch) {
+                Ok(batch) => Ok((Some(batch), Ok(result))),
+                Err(Abort::Refused(refusal)) => Ok((None, Err(refusal.into()))),
+                Err(Abort::Store(e)) => Err(e),
+            },
+            Err(Abort::Refused(refusal)) => Ok((None, Err(refusal))),
+            Err(Abort::Store(e)) => Err(e),
+        }
+    });
+    done.map_err(Failure::of_append)
 }

@@ -23,7 +23,9 @@ use super::range::{MEDIUM_BYTES, SMALL_BYTES};
 use crate::access::{Action, Caller, KeyScope};
 use crate::net::ReplyBudget;
 use crate::service::traffic::RequestTrace;
-use crate::service::{Abort, AdmissionRequest, Operation, ReadOptions, WriteSource, deadline};
+use crate::service::{
+    Abort, AdmissionRequest, Failure, Operation, ReadOptions, WriteSource, check_range_not_torn, deadline,
+};
 use check::UsedKeys;
 use evaluate::{EvaluationBudget, EvaluationResult, evaluate};
 
@@ -172,7 +174,7 @@ impl EtcdApi {
     ) -> Result<TxnResponse, Error> {
         let (view, _) = self.service().view(ReadOptions::default()).await?;
         if let Some((start, end)) = KeySpan::around(&used.reads) {
-            self.service().check_range_not_torn(&view, ReadOptions::default(), start, &end)?;
+            check_range_not_torn(&view, ReadOptions::default(), start, &end)?;
         }
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };
@@ -190,7 +192,7 @@ impl EtcdApi {
     fn respond(&self, view: &View, txn: &TxnRequest, budget: EvaluationBudget) -> Result<EvaluationResult, Error> {
         evaluate(self, view, txn, budget, &mut Batch::new()).map_err(|abort| match abort {
             Abort::Refused(error) => error,
-            Abort::Store(e) => self.service().read_failed(e).into(),
+            Abort::Store(e) => Failure::of_read(e).into(),
         })
     }
 
