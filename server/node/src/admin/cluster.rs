@@ -9,7 +9,7 @@ use mainstay_replication::driver::{Driver, RequestError};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 use mainstay_status::max_lag::max_lag_of;
 
-use super::minimum::ModeKeeper;
+use super::mode_keeper::ModeKeeper;
 use crate::config::check_max_lag;
 use crate::events::{EventDetails, EventLog, HandOverCause, Kind};
 use crate::service::{Code, Failure, RetryClass};

@@ -6,7 +6,7 @@ mod activity;
 mod cluster;
 mod losses;
 mod lost;
-mod minimum;
+mod mode_keeper;
 mod recoveries;
 mod repair;
 mod report;

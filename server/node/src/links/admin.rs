@@ -12,8 +12,8 @@ use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkCont
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::blocking;
 
-use super::seen::{RangeEnd, RangeVectors};
 use super::stored::{self, STATE};
+use super::version_vectors::{RangeEnd, RangeVectors};
 use super::{Link, LinkManager, StoredLinks};
 use crate::service::stamps::encoding::PRE_LINK_TIME;
 use crate::service::stamps::item::OriginId;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use super::merge::{KeyState, MergeResult, merge};
-use super::seen::{RangeEnd, RangeVectors};
+use super::version_vectors::{RangeEnd, RangeVectors};
 use crate::service::stamps::item::{Payload, Stamp, StampedItem};
 
 /// The facts about a key that a merge needs besides its two states.
@@ -117,7 +117,7 @@ pub(super) fn removal(own: &RangeVectors, links: &[(RangeEnd, RangeVectors)], st
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::links::seen::VersionVector;
+    use crate::links::version_vectors::VersionVector;
 
     impl Payload for i64 {
         fn is_number(&self) -> bool {

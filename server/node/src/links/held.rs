@@ -2,7 +2,7 @@
 //!
 //! The keys of an atomic write can be on different pages. So the differences wait, together with later changes of the compared
 //! keys, and become one record. If they are too many for that, the comparison goes on with a record for each page,
-//! and `service::read::whole` refuses the reads that could see a part.
+//! and `service::read::torn` refuses the reads that could see a part.
 
 use std::collections::BTreeMap;
 

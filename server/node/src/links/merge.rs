@@ -6,7 +6,7 @@
 //! A cluster can also lack a version because it has forgotten it: its disks were rolled back, or its time is ahead. So
 //! absence removes a version only from a cluster that has missed a delete \[I15\]. Otherwise the version is sent again.
 
-use super::seen::VersionVector;
+use super::version_vectors::VersionVector;
 use crate::service::stamps::item::{Stamp, StampedItem};
 
 #[derive(Debug)]

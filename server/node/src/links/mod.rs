@@ -18,7 +18,6 @@ mod origin;
 mod pull;
 mod readers;
 mod record;
-mod seen;
 mod serve;
 #[cfg(test)]
 mod simulation;
@@ -26,6 +25,7 @@ mod status;
 mod stored;
 mod unstamped;
 mod upkeep;
+mod version_vectors;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

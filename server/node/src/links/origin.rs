@@ -26,9 +26,9 @@ use mainstay_tasks::blocking;
 use tokio::time::{Instant, sleep};
 
 use super::admin::new_origin;
-use super::seen::{RangeEnd, RangeVectors};
 use super::serve::{RecordKind, record_kind};
 use super::stored::{self, STATE};
+use super::version_vectors::{RangeEnd, RangeVectors};
 use super::{Link, LinkManager, StoredLinks, unstamped};
 use crate::service::stamps::CONFIRM_TIME;
 use crate::service::stamps::encoding::ItemReader;
@@ -249,7 +249,7 @@ mod tests {
     use mainstay_proto::v1::LinkPosition;
 
     use super::*;
-    use crate::links::seen::{CausalContext, VersionVector};
+    use crate::links::version_vectors::{CausalContext, VersionVector};
 
     /// The state of a cluster that has had the origins from 1 to `count`.
     fn after(count: usize) -> LinkState {

@@ -8,7 +8,7 @@ use mainstay_engine::{CommitTs, Result};
 use mainstay_proto::v1::{LinkContact, LinkPosition, LinkSeen, LinkState, LinkTime, LinkedCluster, StoredLink};
 use prost::Message;
 
-use super::seen::{CausalContext, RangeEnd, RangeVectors, VersionVector};
+use super::version_vectors::{CausalContext, RangeEnd, RangeVectors, VersionVector};
 pub(super) use crate::service::stamps::state::{STATE, decode, get, has_forked, is_of, is_restored};
 use crate::service::system_keys::SystemKey;
 

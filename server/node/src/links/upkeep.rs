@@ -17,8 +17,8 @@ use tokio::time::Instant;
 
 use super::decide::{is_tombstone_needed, removal};
 use super::origin::UptimeTracker;
-use super::seen::{RangeEnd, RangeVectors};
 use super::stored::{self, STATE};
+use super::version_vectors::{RangeEnd, RangeVectors};
 use super::{Link, LinkManager, LinkProgress, StoredLinks};
 use crate::service::stamps::encoding::{self, TOMBSTONES};
 use crate::service::{Failure, ReadOptions, RoleChecks};

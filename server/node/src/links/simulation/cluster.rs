@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use crate::links::seen::{CausalContext, RangeEnd, RangeVectors};
+use crate::links::version_vectors::{CausalContext, RangeEnd, RangeVectors};
 use crate::service::stamps::item::{self, LinkTime, OriginId, Payload, Stamp};
 
 pub(super) type Key = u8;

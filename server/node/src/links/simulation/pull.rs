@@ -8,7 +8,7 @@ use super::rules::Rule;
 use super::world::{KEYS, NUMBERS, Op, World};
 use crate::links::decide::{KeyFacts, MergeAction, MergeDecision, is_tombstone_needed, removal};
 use crate::links::merge::KeyState;
-use crate::links::seen::{CausalContext, RangeEnd, RangeVectors};
+use crate::links::version_vectors::{CausalContext, RangeEnd, RangeVectors};
 use crate::service::stamps::item::Stamp;
 
 /// What a cluster has taken from the records and the page of one message.

@@ -3,7 +3,7 @@
 use super::cluster::{Item, Value};
 use crate::links::decide::{KeyFacts, MergeAction, MergeDecision, decide};
 use crate::links::merge::KeyState;
-use crate::links::seen::VersionVector;
+use crate::links::version_vectors::VersionVector;
 use crate::service::stamps::item::Stamp;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]

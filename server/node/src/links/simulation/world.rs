@@ -6,7 +6,7 @@ use std::ops::Range;
 use super::accidents::{ACCIDENTS, Accident, History};
 use super::cluster::{Cluster, Id, Ids, Item, Key, Link, Record, Value, shown};
 use super::rules::{Rule, Rules};
-use crate::links::seen::{CausalContext, RangeVectors};
+use crate::links::version_vectors::{CausalContext, RangeVectors};
 use crate::service::stamps::item::{LinkTime, OriginId, Stamp};
 
 pub(super) const PLAIN: Range<Key> = 0..5;

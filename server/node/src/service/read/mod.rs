@@ -7,7 +7,7 @@ mod acknowledged;
 mod disk;
 mod overdue;
 mod pages;
-mod whole;
+mod torn;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(super) use disk::{ON_WORKER, ReadThreadPermits, SHORT};
 pub(crate) use overdue::MaybeOverdue;
 use overdue::StalledReads;
 pub(super) use overdue::commit_time;
-pub use whole::check_range_not_torn;
+pub use torn::check_range_not_torn;
 
 /// Maximum number of open scans. Each needs a thread while it waits for its client, and other work needs these threads, too.
 const SCANS_MAX: usize = 256;
@@ -367,7 +367,7 @@ impl Service {
         keys: &[impl AsRef<[u8]>],
         memory: &mut EntryArena,
     ) -> Result<Option<Vec<Entry>>, Failure> {
-        whole::check_keys_not_torn(view, at, keys)?;
+        torn::check_keys_not_torn(view, at, keys)?;
         let mut found = Vec::new();
         let mut bytes = 0;
         for key in keys {

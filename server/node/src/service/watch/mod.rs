@@ -9,8 +9,8 @@ mod effects;
 mod feed;
 mod index;
 mod rebuild;
+mod resume;
 mod retention;
-mod seen;
 mod watcher;
 
 use std::time::Duration;
@@ -31,8 +31,8 @@ pub use change::{ChangeOperation, KeyRange, RecordChange, StoredValue};
 pub use effects::{EffectFilter, KeyEffect};
 pub(super) use feed::WatchFeed;
 pub(crate) use feed::read_log;
+pub use resume::{SeenRecord, WatchPosition};
 pub(super) use retention::LogRetention;
-pub use seen::{SeenRecord, WatchPosition};
 pub use watcher::{ChangePage, Watcher};
 
 /// The ID of the watch in a stream that has only one.
