@@ -1,8 +1,7 @@
 //! Decides whether a user may do something. Everything here is a pure function.
 
+use mainstay_engine::KeyRange;
 use mainstay_proto::v1::Quota;
-
-use crate::service::prefix_end;
 
 /// What a user may do in general.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -80,8 +79,8 @@ impl Action {
 pub enum KeyScope<'a> {
     /// One key, or all keys with this prefix.
     Prefix(&'a [u8]),
-    /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
-    Range(&'a [u8], &'a [u8]),
+    /// The keys of a range.
+    Range(KeyRange<&'a [u8]>),
     /// The keys of a lease, for an operation that keeps it alive or adds a key to it. 0 is no lease.
     Lease(u64),
 }
@@ -140,8 +139,9 @@ impl Permissions {
             KeyScope::Prefix(key) => key.starts_with(prefix),
             // The keys of a lease are not known here.
             KeyScope::Lease(id) => id == 0,
-            KeyScope::Range(start, end) => {
-                start.starts_with(prefix) && (end.starts_with(prefix) || end == prefix_end(prefix))
+            KeyScope::Range(KeyRange { start, end }) => {
+                let ends_inside = end.key().is_some_and(|end| end.starts_with(prefix));
+                start.starts_with(prefix) && (ends_inside || end == KeyRange::prefix(prefix).end.borrowed())
             }
         };
         self.prefixes.is_empty() || self.prefixes.iter().any(contains)
@@ -187,19 +187,19 @@ mod tests {
             (KeyScope::Prefix(b""), false),
             (KeyScope::Prefix(b"b"), false),
             (KeyScope::Prefix(b"z\xff\xff"), true),
-            (KeyScope::Range(b"app/", b"app0"), true),
-            (KeyScope::Range(b"app/1", b"app/2"), true),
-            (KeyScope::Range(b"app/", b""), false),
-            (KeyScope::Range(b"app/", b"app1"), false),
-            (KeyScope::Range(b"app", b"app/2"), false),
-            (KeyScope::Range(b"", b""), false),
-            (KeyScope::Range(b"z\xff", b"{"), true),
-            (KeyScope::Range(b"app/1", b"z\xff1"), false),
+            (KeyScope::Range(KeyRange::decode(b"app/", b"app0")), true),
+            (KeyScope::Range(KeyRange::decode(b"app/1", b"app/2")), true),
+            (KeyScope::Range(KeyRange::decode(b"app/", b"")), false),
+            (KeyScope::Range(KeyRange::decode(b"app/", b"app1")), false),
+            (KeyScope::Range(KeyRange::decode(b"app", b"app/2")), false),
+            (KeyScope::Range(KeyRange::decode(b"", b"")), false),
+            (KeyScope::Range(KeyRange::decode(b"z\xff", b"{")), true),
+            (KeyScope::Range(KeyRange::decode(b"app/1", b"z\xff1")), false),
         ] {
             assert_eq!(user.allow_keys(keys), allowed, "{keys:?}");
             assert!(limited(&[]).allow_keys(keys), "{keys:?}");
         }
         // All keys from 0xff to the end have this prefix.
-        assert!(limited(&[b"\xff"]).allow_keys(KeyScope::Range(b"\xff", b"")));
+        assert!(limited(&[b"\xff"]).allow_keys(KeyScope::Range(KeyRange::decode(b"\xff", b""))));
     }
 }

@@ -7,13 +7,13 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Newest, Store};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Epoch, KeyRange};
+use mainstay_engine::{CommitTs, Epoch, KeyBound, KeyRange};
 use mainstay_proto::v1::{AcceptRequest, AcceptResponse, LinkComparison, LinkContact, LinkState, LinkedCluster};
 use mainstay_status::format::plural::counted;
 use mainstay_tasks::blocking;
 
 use super::stored::{self, STATE};
-use super::version_vectors::{RangeEnd, RangeVectors};
+use super::version_vectors::RangeVectors;
 use super::{Link, LinkManager, StoredLinks};
 use crate::service::stamps::encoding::PRE_LINK_TIME;
 use crate::service::stamps::item::OriginId;
@@ -145,7 +145,7 @@ fn fresh(store: &Store, earlier: Option<&LinkState>, cluster: LinkedCluster, gro
 /// Makes the values without a stamp a part of the group's data.
 fn adopt_old_data(state: &mut LinkState) {
     let mut seen = stored::seen(state);
-    seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(state.old_origin, PRE_LINK_TIME));
+    seen.writes.extend(&KeyBound::End, &RangeVectors::all_keys(state.old_origin, PRE_LINK_TIME));
     stored::set_seen(state, &seen);
 }
 

@@ -6,13 +6,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mainstay_engine::Result;
 use mainstay_engine::tree::View;
+use mainstay_engine::{KeyBound, KeyRange, Result};
 use mainstay_proto::v1::{KeyDigest, KeyDigests, LinkItem, LinkPage};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::message::to_message;
-use super::stored::range_end;
 use crate::service::stamps::encoding::{Item, ItemReader};
 
 /// Maximum number of keys in a group, and of groups in a request.
@@ -68,13 +67,13 @@ fn bytes(key: &[u8], item: &Item) -> usize {
 pub(super) fn request_page(items: &ItemReader, view: View, start: Bytes) -> Result<PendingPage> {
     let mut groups = Vec::new();
     let mut digest = Digest::default();
-    let mut end = Bytes::new();
+    let mut end = KeyBound::End;
     let mut total = 0;
-    for next in items.scan(&view, &start, b"") {
+    for next in items.scan(&view, KeyRange::starting_at(&start)) {
         let (key, local) = next?;
         let is_full = digest.keys == GROUP_KEYS;
         if total >= REQUEST_BYTES || is_full && groups.len() + 1 == GROUPS {
-            end = key;
+            end = KeyBound::Key(key);
             break;
         }
         if is_full {
@@ -83,7 +82,7 @@ pub(super) fn request_page(items: &ItemReader, view: View, start: Bytes) -> Resu
         digest.add(&key, &local.item);
         total += bytes(&key, &local.item);
     }
-    groups.push(digest.finish(end));
+    groups.push(digest.finish(end.into_encoded()));
     Ok(PendingPage { digests: KeyDigests { start, groups }, view })
 }
 
@@ -94,9 +93,10 @@ pub(super) fn answer(items: &ItemReader, view: &View, request: &KeyDigests) -> R
     let mut total = 0;
     for (number, group) in (0..).zip(&request.groups) {
         let start = std::mem::replace(&mut page.end, group.end.clone());
+        let range = KeyRange::decode(&start[..], &group.end[..]);
         let mut digest = Digest::default();
         // The range may have far more keys here than there.
-        for next in items.scan(view, &start, &group.end).take(group.keys.min(GROUP_KEYS) as usize + 1) {
+        for next in items.scan(view, range).take(group.keys.min(GROUP_KEYS) as usize + 1) {
             let (key, local) = next?;
             digest.add(&key, &local.item);
         }
@@ -104,7 +104,7 @@ pub(super) fn answer(items: &ItemReader, view: &View, request: &KeyDigests) -> R
             continue;
         }
         page.differing.push(number);
-        for next in items.scan(view, &start, &group.end) {
+        for next in items.scan(view, range) {
             let (key, local) = next?;
             if total >= ANSWER_BYTES || found.len() >= ANSWER_ITEMS {
                 page.end = key;
@@ -129,11 +129,11 @@ impl PendingPage {
     ) -> Result<u64> {
         let then = self.view.with_expired();
         let mut groups =
-            (0..).zip(&self.digests.groups).map(|(number, group)| (number, range_end(&group.end))).peekable();
+            (0..).zip(&self.digests.groups).map(|(number, group)| (number, KeyBound::decode(&group.end))).peekable();
         let mut equal = 0;
-        for next in items.scan(now, &self.digests.start, &page.end) {
+        for next in items.scan(now, KeyRange::decode(&self.digests.start, &page.end)) {
             let (key, local) = next?;
-            while groups.next_if(|(_, end)| !end.contains(&key)).is_some() {}
+            while groups.next_if(|(_, end)| !end.is_after(&key)).is_some() {}
             let Some((number, _)) = groups.peek() else { break };
             if theirs.get(&key).is_some_and(|item| item.as_ref() == Some(&local.item)) {
                 theirs.remove(&key);

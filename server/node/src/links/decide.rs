@@ -4,8 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use mainstay_engine::KeyBound;
+
 use super::merge::{KeyState, MergeResult, merge};
-use super::version_vectors::{RangeEnd, RangeVectors};
+use super::version_vectors::RangeVectors;
 use crate::service::stamps::item::{Payload, Stamp, StampedItem};
 
 /// The facts about a key that a merge needs besides its two states.
@@ -101,14 +103,14 @@ fn resolve<V: Payload>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyState<'_, V
 
 /// Whether a linked cluster may still need a tombstone. Otherwise an older write that is on its way would bring the key back.
 /// `links` has, for each link, the keys that it has compared and what the other cluster has seen.
-pub(super) fn is_tombstone_needed(links: &[(RangeEnd, RangeVectors)], key: &[u8], stamp: Stamp) -> bool {
-    !links.iter().all(|(compared, seen)| compared.contains(key) && seen.of(key).covers(stamp))
+pub(super) fn is_tombstone_needed(links: &[(KeyBound, RangeVectors)], key: &[u8], stamp: Stamp) -> bool {
+    !links.iter().all(|(compared, seen)| compared.is_after(key) && seen.of(key).covers(stamp))
 }
 
 /// Returns what removing a tombstone adds to the removed ones. It counts only for the keys of which this and all linked clusters
 /// have seen its stamp. Otherwise a cluster that is still comparing would seem to have missed a delete.
-pub(super) fn removal(own: &RangeVectors, links: &[(RangeEnd, RangeVectors)], stamp: Stamp) -> RangeVectors {
-    let end = links.iter().map(|(_, seen)| seen.end_of(stamp)).fold(own.end_of(stamp), RangeEnd::min);
+pub(super) fn removal(own: &RangeVectors, links: &[(KeyBound, RangeVectors)], stamp: Stamp) -> RangeVectors {
+    let end = links.iter().map(|(_, seen)| seen.end_of(stamp)).fold(own.end_of(stamp), KeyBound::min);
     let mut removed = RangeVectors::default();
     removed.extend(&end, &RangeVectors::all_keys(stamp.1, stamp.0));
     removed

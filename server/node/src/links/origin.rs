@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
-use mainstay_engine::{CommitTs, Epoch, Error, KeyRange, Lsn};
+use mainstay_engine::{CommitTs, Epoch, Error, KeyBound, KeyRange, Lsn};
 use mainstay_proto::v1::{LinkState, LinkedCluster};
 use mainstay_replication::driver::RoleName;
 use mainstay_tasks::blocking;
@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 use super::admin::new_origin;
 use super::serve::{RecordKind, record_kind};
 use super::stored::{self, STATE};
-use super::version_vectors::{RangeEnd, RangeVectors};
+use super::version_vectors::{NO_KEYS, RangeVectors};
 use super::{Link, LinkManager, StoredLinks, unstamped};
 use crate::service::stamps::CONFIRM_TIME;
 use crate::service::stamps::encoding::ItemReader;
@@ -67,7 +67,7 @@ impl UptimeTracker {
 fn renew(store: &Store, state: &mut LinkState, last: LinkTime) {
     if !state.joining {
         let mut seen = stored::seen(state);
-        seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(state.origin, last));
+        seen.writes.extend(&KeyBound::End, &RangeVectors::all_keys(state.origin, last));
         stored::set_seen(state, &seen);
         state.earlier_origins.push(state.origin);
     }
@@ -76,7 +76,7 @@ fn renew(store: &Store, state: &mut LinkState, last: LinkTime) {
 
 /// Whether a start may add an origin.
 fn has_room(state: &LinkState, links: &[Link]) -> bool {
-    let origins = |seen: RangeVectors| seen.of_all(&RangeEnd::START).into_owned().0;
+    let origins = |seen: RangeVectors| seen.of_all(&NO_KEYS).into_owned().0;
     let known = origins(stored::seen(state).writes);
     let unseen = |link: &Link| {
         let theirs = origins(stored::seen_at(&link.position).writes);
@@ -236,7 +236,7 @@ fn last_own_time(store: &Store, state: &LinkState) -> Result<LinkTime, Error> {
     let items = ItemReader::without_old_leases(state.old_origin);
     let view = store.view();
     let mut last = 0;
-    for next in items.scan(&view, b"", b"") {
+    for next in items.scan(&view, KeyRange::all()) {
         let item = next?.1.item;
         let own = (item.stamp.1 == state.origin).then_some(item.stamp.0);
         last = own.into_iter().chain(item.parts.get(&state.origin).map(|part| part.last)).fold(last, LinkTime::max);
@@ -258,7 +258,7 @@ mod tests {
         let mut state = LinkState { origin: OriginId::MAX, earlier_origins, ..LinkState::default() };
         stored::set_seen(
             &mut state,
-            &CausalContext { writes: RangeVectors([(RangeEnd::End, times)].into()), ..CausalContext::default() },
+            &CausalContext { writes: RangeVectors([(KeyBound::End, times)].into()), ..CausalContext::default() },
         );
         state
     }

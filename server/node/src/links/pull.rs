@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mainstay_engine::batch::Batch;
 use mainstay_engine::store::{Store, WriteId};
-use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_engine::{Epoch, Error, KeyBound, Lsn};
 use mainstay_proto::v1::{
     FollowReport, FollowResponse, FollowStart, KeyDigests, LinkComparison, LinkPosition, LinkState,
 };
@@ -25,7 +25,7 @@ use super::conflicts::{self, ConflictAdditions};
 use super::held::HeldChanges;
 use super::record::{LoserPlacement, PullStats, PulledChange, RecordBuilder, RecordContent};
 use super::stored::{self, STATE};
-use super::version_vectors::{CausalContext, RangeEnd};
+use super::version_vectors::{CausalContext, NO_KEYS};
 use super::{Link, LinkManager, LinkProgress, VERSION, message};
 use crate::service::stamps::encoding::ItemReader;
 use crate::service::{AdmissionRequest, Failure, RoleChecks, WriteSource, deadline};
@@ -164,7 +164,7 @@ impl Puller {
             wants_conflicts: position.compare_from.as_ref().is_some_and(Bytes::is_empty),
             chain: position.chain.clone(),
             origins: origins.copied().collect(),
-            seen: stored::version_vector_to_message(&self.seen().writes.of_all(&RangeEnd::START)),
+            seen: stored::version_vector_to_message(&self.seen().writes.of_all(&NO_KEYS)),
             own_timeline: self.own.timeline,
         })
     }
@@ -242,7 +242,7 @@ impl Puller {
         let was_held = self.held.is_some();
         let effects = self.apply(&message, changes, &at, bytes).await?;
         if let Some(page) = message.page.as_ref().filter(|_| self.check_from.is_some()) {
-            self.check_from = (!page.end.is_empty()).then(|| page.end.clone());
+            self.check_from = KeyBound::decode(page.end.clone()).into_key();
             // The end of a check only counts when it is committed.
             self.store.applied().reached(self.appended).await.map_err(|_| Failure::epoch_ended())?;
         }
@@ -352,7 +352,7 @@ impl Puller {
         let Some(page) = &message.page else {
             // A comparison will find the other keys.
             let reached = stored::reached(at);
-            changes.retain(|change| reached.contains(&change.key));
+            changes.retain(|change| reached.is_after(&change.key));
             return Ok((changes, 0));
         };
         let pending = self
@@ -362,9 +362,10 @@ impl Puller {
         let mut theirs: BTreeMap<_, _> = changes.into_iter().map(|change| (change.key, change.item)).collect();
         let compared = block_in_place(|| pending.complete(&self.items, &self.store.view(), page, &mut theirs));
         let compared = compared.map_err(Failure::of_read)?;
+        let end = KeyBound::decode(&page.end[..]);
         if at.compare_from.is_some() {
-            at.compare_from = (!page.end.is_empty()).then(|| Bytes::copy_from_slice(&page.end));
-        } else if page.end.is_empty() {
+            at.compare_from = end.key().map(Bytes::copy_from_slice);
+        } else if end == KeyBound::End {
             at.is_checked = keeps_removed(at);
         }
         Ok((theirs.into_iter().map(|state| change(state, false)).collect(), compared))
@@ -375,7 +376,7 @@ impl Puller {
         // While they wait, a third cluster could bring back a key whose delete this one has missed.
         let has_missed = || {
             let removed = stored::seen_at(at).removed;
-            !self.seen().writes.of_all(&RangeEnd::End).covers_all(&removed.of_all(&RangeEnd::START))
+            !self.seen().writes.of_all(&KeyBound::End).covers_all(&removed.of_all(&NO_KEYS))
         };
         self.link.position.compare_from.as_ref().is_some_and(Bytes::is_empty)
             && !self.own.joining

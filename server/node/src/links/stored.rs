@@ -1,14 +1,15 @@
 //! What a cluster stores about itself and its links, in the system keyspace.
 
+use bytes::Bytes;
 use mainstay_engine::batch::{Batch, Keyspace, Op, ops};
 use mainstay_engine::record::{Kind, Record};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Result};
+use mainstay_engine::{CommitTs, KeyBound, Result};
 use mainstay_proto::v1::{LinkContact, LinkPosition, LinkSeen, LinkState, LinkTime, LinkedCluster, StoredLink};
 use prost::Message;
 
-use super::version_vectors::{CausalContext, RangeEnd, RangeVectors, VersionVector};
+use super::version_vectors::{CausalContext, RangeVectors, VersionVector};
 pub(super) use crate::service::stamps::state::{STATE, decode, get, has_forked, is_of, is_restored};
 use crate::service::system_keys::SystemKey;
 
@@ -64,7 +65,7 @@ impl StoredLinks {
         for entry in view.scan_prefix(Keyspace::SYSTEM, &[SystemKey::Link as u8], false) {
             let StoredLink { id, contact, token } = decode(&entry?.envelope)?;
             let mut link = Link { id, contact: contact.unwrap_or_default(), token, ..Link::default() };
-            let start = || LinkPosition { compare_from: Some(bytes::Bytes::new()), ..LinkPosition::default() };
+            let start = || LinkPosition { compare_from: Some(Bytes::new()), ..LinkPosition::default() };
             link.position = get(view, &link.key(SystemKey::LinkPosition))?.unwrap_or_else(start);
             links.push(link);
         }
@@ -81,16 +82,11 @@ pub(super) fn put(batch: &mut Batch, key: &[u8], message: &impl Message) -> Resu
     Ok(())
 }
 
-/// Converts the end of a range of keys, which is empty if the range has no end.
-pub(super) fn range_end(end: &[u8]) -> RangeEnd {
-    if end.is_empty() { RangeEnd::End } else { RangeEnd::Key(end.to_vec()) }
-}
-
 /// What a cluster has seen of other origins.
 pub(super) fn seen(state: &LinkState) -> CausalContext {
     let times = |entry: &LinkSeen| VersionVector(entry.times.iter().map(|t| (t.origin, t.time)).collect());
     let ranges = |entries: &[LinkSeen]| {
-        RangeVectors(entries.iter().map(|entry| (range_end(&entry.end), times(entry))).collect())
+        RangeVectors(entries.iter().map(|entry| (KeyBound::decode(entry.end.to_vec()), times(entry))).collect())
     };
     CausalContext { writes: ranges(&state.seen), removed: ranges(&state.removed) }
 }
@@ -100,11 +96,8 @@ pub(super) fn version_vector_to_message(times: &VersionVector) -> Vec<LinkTime> 
 }
 
 pub(super) fn set_seen(state: &mut LinkState, seen: &CausalContext) {
-    let entry = |(until, of_range): (&RangeEnd, &VersionVector)| LinkSeen {
-        end: match until {
-            RangeEnd::Key(end) => end.clone().into(),
-            RangeEnd::End => bytes::Bytes::new(),
-        },
+    let entry = |(until, of_range): (&KeyBound, &VersionVector)| LinkSeen {
+        end: Bytes::copy_from_slice(until.encoded()),
         times: version_vector_to_message(of_range),
     };
     state.seen = seen.writes.0.iter().map(entry).collect();
@@ -113,7 +106,7 @@ pub(super) fn set_seen(state: &mut LinkState, seen: &CausalContext) {
 
 /// Adds the writes of a cluster up to a commit timestamp to what it has seen.
 pub(super) fn with_own(mut seen: CausalContext, state: &LinkState, at: CommitTs) -> CausalContext {
-    seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(state.origin, at.0.saturating_add(state.ahead_us)));
+    seen.writes.extend(&KeyBound::End, &RangeVectors::all_keys(state.origin, at.0.saturating_add(state.ahead_us)));
     seen
 }
 
@@ -147,8 +140,8 @@ pub(super) fn seen_at(position: &LinkPosition) -> CausalContext {
 }
 
 /// The keys for which a link follows the log. It still has to compare the others.
-pub(super) fn reached(position: &LinkPosition) -> RangeEnd {
-    position.compare_from.as_ref().map_or(RangeEnd::End, |key| RangeEnd::Key(key.to_vec()))
+pub(super) fn reached(position: &LinkPosition) -> KeyBound {
+    position.compare_from.as_ref().map_or(KeyBound::End, |key| KeyBound::Key(key.to_vec()))
 }
 
 /// Returns a position that says how far its comparison has applied differences. Until it changes a key, all reads are whole.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstay_engine::batch::{Batch, Keyspace, Op};
 use mainstay_engine::store::{Store, WriteId};
-use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_engine::{Epoch, Error, KeyRange, Lsn};
 use mainstay_proto::v1::LinkState;
 use mainstay_tasks::blocking;
 
@@ -76,7 +76,7 @@ fn stamp_some(
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut next = None;
-    for (count, entry) in items.scan(&store.view(), start, b"").enumerate() {
+    for (count, entry) in items.scan(&store.view(), KeyRange::starting_at(start)).enumerate() {
         let (key, local) = entry?;
         if count == STEP_KEYS || found.len() == RECORD_KEYS || bytes >= RECORD_BYTES {
             next = Some(key);

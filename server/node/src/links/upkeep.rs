@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::{Store, WriteId};
-use mainstay_engine::{Epoch, Error, Lsn};
+use mainstay_engine::{Epoch, Error, KeyBound, KeyRange, Lsn};
 use mainstay_proto::v1::{FollowReport, LinkPosition, LinkState};
 use mainstay_tasks::blocking;
 use tokio::sync::watch;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::decide::{is_tombstone_needed, removal};
 use super::origin::UptimeTracker;
 use super::stored::{self, STATE};
-use super::version_vectors::{RangeEnd, RangeVectors};
+use super::version_vectors::RangeVectors;
 use super::{Link, LinkManager, LinkProgress, StoredLinks};
 use crate::service::stamps::encoding::{self, TOMBSTONES};
 use crate::service::{Failure, ReadOptions, RoleChecks};
@@ -157,13 +157,13 @@ impl LinkManager {
             let mut state = known.state.unwrap_or_default();
             let mut seen = stored::seen(&state);
             let mut common =
-                stored::with_own(seen.clone(), &state, view.ts()).writes.of_all(&RangeEnd::End).into_owned();
+                stored::with_own(seen.clone(), &state, view.ts()).writes.of_all(&KeyBound::End).into_owned();
             for link in &known.links {
                 let theirs = stored::seen_at(&link.position).writes;
-                let theirs = theirs.of_all(&RangeEnd::End);
+                let theirs = theirs.of_all(&KeyBound::End);
                 common.0.retain(|origin, time| theirs.0.get(origin).inspect(|t| *time = (*time).min(**t)).is_some());
             }
-            seen.removed.extend(&RangeEnd::End, &RangeVectors([(RangeEnd::End, common)].into()));
+            seen.removed.extend(&KeyBound::End, &RangeVectors([(KeyBound::End, common)].into()));
             stored::set_seen(&mut state, &seen);
             Ok(LinkState { keeps_removed: true, ..state })
         })
@@ -205,11 +205,11 @@ struct Step {
 
 /// Removes the unneeded tombstones of one step. `links` has, for each link, the keys that it has reached and what the
 /// other cluster has seen.
-fn remove_some(store: &Store, epoch: Epoch, links: &[(RangeEnd, RangeVectors)], start: &[u8]) -> Result<Step, Error> {
+fn remove_some(store: &Store, epoch: Epoch, links: &[(KeyBound, RangeVectors)], start: &[u8]) -> Result<Step, Error> {
     let mut step = Step::default();
     let mut unneeded = Vec::new();
     let view = store.view();
-    for (count, entry) in view.scan(TOMBSTONES, mainstay_engine::KeyRange::starting_at(start), false).enumerate() {
+    for (count, entry) in view.scan(TOMBSTONES, KeyRange::starting_at(start), false).enumerate() {
         let entry = entry?;
         if count == STEP_TOMBSTONES {
             step.next = Some(entry.key);
@@ -233,7 +233,7 @@ fn remove_some(store: &Store, epoch: Epoch, links: &[(RangeEnd, RangeVectors)], 
             for (entry, stamp) in entries {
                 if newest.get_with(TOMBSTONES, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
                     batch.delete_in(TOMBSTONES, &entry.key)?;
-                    stamp.iter().for_each(|stamp| seen.removed.extend(&RangeEnd::End, &removal(&own, links, *stamp)));
+                    stamp.iter().for_each(|stamp| seen.removed.extend(&KeyBound::End, &removal(&own, links, *stamp)));
                 }
             }
             if seen.removed != before {

@@ -62,23 +62,22 @@ pub struct HistoryQuery {
 }
 
 impl Service {
-    /// Returns the newest changes of the keys in `start..end`.
+    /// Returns the newest changes of the keys in a range.
     ///
     /// # Errors
     /// This node is not the primary, or reading the data failed.
     pub async fn history(
         &self,
         origin: RequestSender,
-        start: &[u8],
-        end: &[u8],
+        range: KeyRange<&[u8]>,
         query: HistoryQuery,
     ) -> Result<KeyHistory, Failure> {
-        let trace = self.trace(Kind::History, origin, [OperationKeys::Range(start, end)].into_iter().collect());
+        let trace = self.trace(Kind::History, origin, [OperationKeys::Range(range)].into_iter().collect());
         let _timer = trace.timer();
         let result = async {
             let (view, _) = self.committed_view(ReadOptions::default(), None).await?;
             self.reply_budget.until_few().await;
-            let found = block_in_place(|| self.large_reads.run(|| read(&view, start, end, query, &trace)));
+            let found = block_in_place(|| self.large_reads.run(|| read(&view, range, query, &trace)));
             found.map_err(Failure::of_read)
         };
         let result = result.await;
@@ -87,7 +86,7 @@ impl Service {
     }
 }
 
-fn read(view: &View, start: &[u8], end: &[u8], query: HistoryQuery, trace: &RequestTrace) -> Result<KeyHistory, Error> {
+fn read(view: &View, range: KeyRange<&[u8]>, query: HistoryQuery, trace: &RequestTrace) -> Result<KeyHistory, Error> {
     let HistoryQuery { since, limit, groups_deletes } = query;
     let limit = if limit == 0 { LIMIT } else { usize::try_from(limit).unwrap_or(LIMIT_MAX).min(LIMIT_MAX) };
     // The key of a group is `None`.
@@ -96,7 +95,7 @@ fn read(view: &View, start: &[u8], end: &[u8], query: HistoryQuery, trace: &Requ
     let mut left_out = None;
     let mut key_bytes = 0;
     let dropped = dropped_before(view)?;
-    let mut all = view.changes(Keyspace::USER, KeyRange::decode(start, end));
+    let mut all = view.changes(Keyspace::USER, range);
     while let Some(change) = all.next().transpose()? {
         trace.examined(1);
         // The further changes of this key are older still.

@@ -47,7 +47,6 @@ pub use lease::{
     LEASE_TTL_MAX, Lease, LeaseOwner, LeaseState, RevokeResult, detach as detach_from_lease, exists as lease_exists,
 };
 pub use mainstay_backup::author::is_client_write;
-pub use mainstay_engine::batch::prefix_end;
 pub(crate) use read::{DISK_READS_MAX, MaybeOverdue, not_arrived};
 pub use read::{Entry, EntryArena, ReadOptions, ScanPage, ScanRange, check_range_not_torn};
 pub(crate) use role::RoleChecks;

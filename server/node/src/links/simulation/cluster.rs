@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use crate::links::version_vectors::{CausalContext, RangeEnd, RangeVectors};
+use mainstay_engine::KeyBound;
+
+use crate::links::version_vectors::{CausalContext, RangeVectors};
 use crate::service::stamps::item::{self, LinkTime, OriginId, Payload, Stamp};
 
 pub(super) type Key = u8;
@@ -140,7 +142,7 @@ impl Cluster {
     /// Adds our own writes to what we have seen.
     pub(super) fn with_own(&self, seen: &CausalContext) -> CausalContext {
         let mut seen = seen.clone();
-        seen.writes.extend(&RangeEnd::End, &RangeVectors::all_keys(self.origin, self.own));
+        seen.writes.extend(&KeyBound::End, &RangeVectors::all_keys(self.origin, self.own));
         seen
     }
 

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use mainstay_engine::KeyBound;
+
 use super::cluster::{Change, Conflict, Ids, Item, Key, Link, Lsn, Record, Value, conflicts_of};
 use super::rules::Rule;
 use super::world::{KEYS, NUMBERS, Op, World};
 use crate::links::decide::{KeyFacts, MergeAction, MergeDecision, is_tombstone_needed, removal};
 use crate::links::merge::KeyState;
-use crate::links::version_vectors::{CausalContext, RangeEnd, RangeVectors};
+use crate::links::version_vectors::{CausalContext, NO_KEYS, RangeVectors};
 use crate::service::stamps::item::Stamp;
 
 /// What a cluster has taken from the records and the page of one message.
@@ -23,11 +25,11 @@ struct Received {
 }
 
 /// The keys for which a link follows the log.
-fn reached(link: &Link) -> RangeEnd {
+fn reached(link: &Link) -> KeyBound {
     match link.reached {
-        0 => RangeEnd::START,
-        KEYS => RangeEnd::End,
-        key => RangeEnd::Key(vec![key]),
+        0 => NO_KEYS,
+        KEYS => KeyBound::End,
+        key => KeyBound::Key(vec![key]),
     }
 }
 
@@ -233,7 +235,7 @@ impl World {
         let rules = self.rules;
         let cluster = &mut self.clusters[d];
         if link.reached == KEYS || rules.has(Rule::ComparedKeysCount) {
-            let end = if rules.has(Rule::OtherKeysDoNotCount) { reached(link) } else { RangeEnd::End };
+            let end = if rules.has(Rule::OtherKeysDoNotCount) { reached(link) } else { KeyBound::End };
             cluster.seen.writes.extend(&end, &seen.writes);
         }
         if rules.has(Rule::RemovalsArePassedOn) {
@@ -252,7 +254,7 @@ impl World {
         let cluster = &mut self.clusters[c];
         let compared = |link: &Link| match rules.has(Rule::TombstoneWaitsForComparison) {
             true => reached(link),
-            false => RangeEnd::End,
+            false => KeyBound::End,
         };
         let links = cluster.links.iter().flatten().map(|link| (compared(link), link.seen.writes.clone()));
         let links = Vec::from_iter(links);
@@ -273,7 +275,7 @@ impl World {
                 true => removal(&own, &links, *stamp),
                 false => RangeVectors::all_keys(stamp.1, stamp.0),
             };
-            cluster.seen.removed.extend(&RangeEnd::End, &removed);
+            cluster.seen.removed.extend(&KeyBound::End, &removed);
             cluster.items.remove(key);
         }
         if !unneeded.is_empty() {

@@ -3,9 +3,9 @@
 //! Memory depends on the answer, not on the range: a sorted request keeps at most twice its limit.
 
 use bytes::Bytes;
+use mainstay_engine::Lsn;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::View;
-use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcd::{KeyValue, RangeRequest, RangeResponse};
 
@@ -139,10 +139,10 @@ impl<'a> RangeCollector<'a> {
                 let found = view.get_with(Keyspace::USER, key, |lsn, envelope| self.push(key, lsn, envelope));
                 found.map_err(Failure::of_read)?.transpose()?;
             }
-            KeySpan::Between(start, end) => {
+            KeySpan::Between(range) => {
                 self.is_ordered = request.sort_target() == SortTarget::Key;
                 let reverse = self.is_ordered && request.sort_order() == SortOrder::Descend;
-                let mut scan = view.scan(Keyspace::USER, KeyRange::decode(start, end), reverse);
+                let mut scan = view.scan(Keyspace::USER, range, reverse);
                 while let Some(found) = scan.next_entry().map_err(Failure::of_read)?
                     && self.push(found.key, found.lsn, found.envelope)?
                 {}

@@ -1,9 +1,11 @@
 //! Converts between etcd's ranges, keys and revisions and those of the store.
 
+use std::borrow::Cow;
+
 use bytes::Bytes;
-use mainstay_engine::Lsn;
 use mainstay_engine::codec::Malformed;
 use mainstay_engine::value::Value;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::KeyValue;
 
 use crate::access::KeyScope;
@@ -15,8 +17,8 @@ use crate::service::traffic::OperationKeys;
 pub enum KeySpan<'a> {
     /// One key.
     One(&'a [u8]),
-    /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
-    Between(&'a [u8], &'a [u8]),
+    /// The keys of a range that is not empty.
+    Between(KeyRange<&'a [u8]>),
     /// No key, because the end is not after the start.
     Nothing,
 }
@@ -27,24 +29,23 @@ impl<'a> KeySpan<'a> {
     pub fn new(key: &'a [u8], range_end: &'a [u8]) -> Self {
         match range_end {
             [] => Self::One(key),
-            [0] => Self::Between(key, &[]),
-            end if end > key => Self::Between(key, end),
+            [0] => Self::Between(KeyRange::starting_at(key)),
+            end if end > key => Self::Between(KeyRange::between(key, end)),
             _ => Self::Nothing,
         }
     }
 
-    /// Returns the smallest range with all keys of these spans, unless they have at most one key. An empty end is the end of the
-    /// keyspace.
-    pub(super) fn around(spans: &[Self]) -> Option<(&'a [u8], Vec<u8>)> {
+    /// Returns the smallest range with all keys of these spans, unless they have at most one key.
+    pub(super) fn around(spans: &[Self]) -> Option<KeyRange<Cow<'a, [u8]>>> {
         if spans.iter().all(|span| matches!(span, Self::One(_)) && Some(span) == spans.first()) {
             return None;
         }
         let ranges = spans.iter().filter_map(|span| match *span {
-            Self::One(key) => Some((key, [key, &[0]].concat())),
-            Self::Between(start, end) => Some((start, end.to_vec())),
+            Self::One(key) => Some(KeyRange::between(Cow::Borrowed(key), Cow::Owned([key, &[0]].concat()))),
+            Self::Between(range) => Some(range.map(Cow::Borrowed)),
             Self::Nothing => None,
         });
-        ranges.reduce(|(a, x), (b, y)| (a.min(b), if x.is_empty() || y.is_empty() { Vec::new() } else { x.max(y) }))
+        ranges.reduce(|a, b| KeyRange { start: a.start.min(b.start), end: a.end.max(b.end) })
     }
 
     /// Whether the span includes this key.
@@ -52,7 +53,7 @@ impl<'a> KeySpan<'a> {
     pub fn contains(&self, key: &[u8]) -> bool {
         match *self {
             Self::One(one) => key == one,
-            Self::Between(start, end) => start <= key && (end.is_empty() || key < end),
+            Self::Between(range) => range.contains(key),
             Self::Nothing => false,
         }
     }
@@ -61,7 +62,7 @@ impl<'a> KeySpan<'a> {
     pub(super) const fn target(self) -> Option<OperationKeys<'a>> {
         match self {
             Self::One(key) => Some(OperationKeys::Key(key)),
-            Self::Between(start, end) => Some(OperationKeys::Range(start, end)),
+            Self::Between(range) => Some(OperationKeys::Range(range)),
             Self::Nothing => None,
         }
     }
@@ -71,7 +72,7 @@ impl<'a> KeySpan<'a> {
     pub const fn keys(&self) -> Option<KeyScope<'a>> {
         match *self {
             Self::One(key) => Some(KeyScope::Prefix(key)),
-            Self::Between(start, end) => Some(KeyScope::Range(start, end)),
+            Self::Between(range) => Some(KeyScope::Range(range)),
             Self::Nothing => None,
         }
     }

@@ -170,8 +170,8 @@ impl EtcdApi {
         }
         if request.revision > 0 {
             view = self.read_small(&request.revision, |etcd, revision| etcd.view_at(*revision)).await?;
-        } else if let KeySpan::Between(start, end) = span {
-            check_range_not_torn(&view, at, start, end)?;
+        } else if let KeySpan::Between(range) = span {
+            check_range_not_torn(&view, at, range)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
         Ok((PreparedRange { request, view, known_count, trace: Arc::clone(trace) }, newest))

@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
+use mainstay_engine::{KeyBound, KeyRange};
 use mainstay_status::format::time::parse_duration;
 use serde::Deserialize;
 
@@ -18,7 +19,7 @@ use super::write::{Lifetime, execute, position, receive_json};
 use crate::access::Caller;
 use crate::admin::Node;
 use crate::net::Connection;
-use crate::service::{Failure, Operation, Precondition, prefix_end};
+use crate::service::{Failure, Operation, Precondition};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with operations")]
@@ -55,7 +56,7 @@ pub(crate) enum KeyOperation {
     Put(Vec<u8>, Lifetime),
     Increment(i64),
     Delete,
-    DeleteUpTo(Vec<u8>),
+    DeleteUpTo(KeyBound),
 }
 
 pub(super) async fn batch(
@@ -96,7 +97,7 @@ fn change(json: JsonOperation) -> Result<(Vec<u8>, KeyOperation), String> {
         (Op::Increment, None, Lifetime::Forever, by) => KeyOperation::Increment(by.unwrap_or(1)),
         (Op::Increment, ..) => return Err("an increment takes key and optionally by".into()),
         (Op::Delete, None, Lifetime::Forever, None) => KeyOperation::Delete,
-        (Op::DeletePrefix, None, Lifetime::Forever, None) => KeyOperation::DeleteUpTo(prefix_end(&key)),
+        (Op::DeletePrefix, None, Lifetime::Forever, None) => KeyOperation::DeleteUpTo(KeyRange::prefix(&key).end),
         (Op::Delete | Op::DeletePrefix, ..) => return Err("a delete takes only a key".into()),
     };
     Ok((key, change))
@@ -107,6 +108,6 @@ fn operation<'a>(key: &'a [u8], change: &'a KeyOperation) -> Operation<'a> {
         KeyOperation::Put(value, lifetime) => lifetime.put(key, value),
         KeyOperation::Increment(by) => Operation::Increment(key, *by),
         KeyOperation::Delete => Operation::Delete(key),
-        KeyOperation::DeleteUpTo(end) => Operation::DeleteRange(key, end),
+        KeyOperation::DeleteUpTo(end) => Operation::DeleteRange(KeyRange { start: key, end: end.borrowed() }),
     }
 }

@@ -1,7 +1,7 @@
 //! The conditions of a batch in JSON. A read with `transaction=true` returns them, and the batch that commits sends them back.
 
-use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
+use mainstay_engine::{KeyBound, KeyRange, Lsn};
 use serde::de::{Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
@@ -78,11 +78,12 @@ pub(super) fn parse(json: JsonCondition) -> Result<Precondition, String> {
 fn parse_range(json: JsonRange) -> Result<ScannedRange, String> {
     let start = bytes("start", json.start, json.start_base64)?.unwrap_or_default();
     let end = bytes("end", json.end, json.end_base64)?.unwrap_or_default();
+    let range = KeyRange::decode(start, end);
     // Such a range has no keys, so its condition would always hold.
-    if !end.is_empty() && end < start {
+    if range.end.borrowed() < KeyBound::Key(&range.start[..]) {
         return Err("the range ends before its start".into());
     }
-    Ok(ScannedRange { start, end, lsn: Lsn(json.lsn), keys: json.keys })
+    Ok(ScannedRange { range, lsn: Lsn(json.lsn), keys: json.keys })
 }
 
 /// Returns the condition that a key still has this version. That of a missing key is 0.
@@ -91,9 +92,9 @@ pub(super) fn of_key(key: &[u8], version: Lsn) -> Value {
 }
 
 /// Returns the condition that a range is unchanged.
-pub(super) fn of_range(range: &ScannedRange) -> Value {
-    let mut fields = Map::from_iter([field("start", &range.start), field("end", &range.end)]);
-    fields.insert("lsn".to_owned(), range.lsn.0.into());
-    fields.insert("keys".to_owned(), range.keys.into());
+pub(super) fn of_range(scanned: &ScannedRange) -> Value {
+    let mut fields = Map::from_iter([field("start", &scanned.range.start), field("end", scanned.range.end.encoded())]);
+    fields.insert("lsn".to_owned(), scanned.lsn.0.into());
+    fields.insert("keys".to_owned(), scanned.keys.into());
     Map::from_iter([("range".to_owned(), fields.into())]).into()
 }

@@ -4,6 +4,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::Response;
+use mainstay_engine::KeyRange;
 use serde_json::{Map, Value, json};
 
 use super::json::{field, respond};
@@ -11,7 +12,7 @@ use super::query::QueryParameters;
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
-use crate::service::{Failure, HistoryQuery, KeyChange, prefix_end};
+use crate::service::{Failure, HistoryQuery, KeyChange};
 
 /// Default and maximum number of changes in a response.
 const CHANGES: u32 = 100;
@@ -24,19 +25,19 @@ pub(super) async fn history(
     uri: Uri,
 ) -> Result<Response, Failure> {
     let query = QueryParameters::new(&uri, &["key", "prefix", "limit"])?;
-    let (start, end) = match (query.bytes("key"), query.bytes("prefix")) {
-        (Some(key), None) => (key, [key, &[0]].concat()),
-        (None, Some(prefix)) => (prefix, prefix_end(prefix)),
+    let range = match (query.bytes("key"), query.bytes("prefix")) {
+        (Some(key), None) => KeyRange::only(key),
+        (None, Some(prefix)) => KeyRange::prefix(prefix),
         _ => return Err(Failure::bad("the history needs either key or prefix; an empty prefix means all keys")),
     };
     let limit = query.number("limit")?.unwrap_or(CHANGES);
     if !(1..=CHANGES_MAX).contains(&limit) {
         return Err(Failure::limit_exceeded(format!("limit must be between 1 and {CHANGES_MAX}")));
     }
-    caller.authorize(Action::Read, [KeyScope::Range(start, &end)])?;
+    caller.authorize(Action::Read, [KeyScope::Range(range.borrowed())])?;
     let found = node
         .service
-        .history(caller.request_sender(), start, &end, HistoryQuery { limit, ..HistoryQuery::default() })
+        .history(caller.request_sender(), range.borrowed(), HistoryQuery { limit, ..HistoryQuery::default() })
         .await?;
     let mut answer = json!({ "more": found.more, "complete_since_us": found.complete_since.map(|ts| ts.0) });
     answer["changes"] = found.changes.iter().map(change).collect();

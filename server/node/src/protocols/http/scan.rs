@@ -6,7 +6,7 @@ use axum::Extension;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
-use mainstay_engine::Lsn;
+use mainstay_engine::{KeyBound, KeyRange, Lsn};
 use serde_json::json;
 
 use super::query::QueryParameters;
@@ -14,7 +14,7 @@ use super::{LSN, conditions, json};
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::{Connection, ReplyBudget};
-use crate::service::{Entry, Failure, ReadOptions, ScanRange, ScannedRange, prefix_end};
+use crate::service::{Entry, Failure, ReadOptions, ScanRange, ScannedRange};
 
 pub(super) const PATH: &str = "/v1/scan";
 const PARAMETERS: [&str; 11] =
@@ -36,13 +36,13 @@ struct Page {
 impl Page {
     /// Returns the part of the range whose keys are all on this page.
     fn covered(&self, range: &ScanRange) -> ScannedRange {
-        let keys = self.entries.len() as u64;
-        let whole = ScannedRange { start: range.start.clone(), end: range.end.clone(), lsn: self.lsn, keys };
+        let mut covered = range.keys.clone();
         match self.entries.last().filter(|_| self.has_more) {
-            None => whole,
-            Some(last) if range.reverse => ScannedRange { start: last.key.to_vec(), ..whole },
-            Some(last) => ScannedRange { end: [&last.key[..], &[0]].concat(), ..whole },
+            None => {}
+            Some(last) if range.reverse => covered.start = last.key.to_vec(),
+            Some(last) => covered.end = KeyBound::Key([&last.key[..], &[0]].concat()),
         }
+        ScannedRange { range: covered, lsn: self.lsn, keys: self.entries.len() as u64 }
     }
 }
 
@@ -54,7 +54,7 @@ pub(super) async fn scan(
 ) -> Result<Response, Failure> {
     let mut query = QueryParameters::new(&uri, &PARAMETERS)?;
     let range = range(&query)?;
-    caller.authorize(Action::Read, [KeyScope::Range(&range.start, &range.end)])?;
+    caller.authorize(Action::Read, [KeyScope::Range(range.keys.borrowed())])?;
     // Every scan has the acknowledged writes of all keys, so it needs no time for that.
     let at = ReadOptions { time: None, ..query.read_at()? };
     let is_transaction = query.switch("transaction")?;
@@ -73,8 +73,8 @@ pub(super) async fn scan(
     }
     if page.has_more {
         match range.reverse {
-            true => query.set("end", covered.start),
-            false => query.set("start", covered.end),
+            true => query.set("end", covered.range.start),
+            false => query.set("start", covered.range.end.into_encoded()),
         }
         query.set("lsn", page.lsn.0.to_string().into_bytes());
         answer["next_page"] = format!("{PATH}?{query}").into();
@@ -90,11 +90,18 @@ fn range(query: &QueryParameters) -> Result<ScanRange, Failure> {
         let text = format!("limit must be between 1 and {ENTRIES_MAX}; next_page in the answer leads to more");
         return Err(Failure::limit_exceeded(text));
     }
-    let key = |name| query.bytes(name).unwrap_or_default().to_vec();
-    let start = key("start").max(key("prefix"));
-    let end = [key("end"), prefix_end(&key("prefix"))].into_iter().filter(|end| !end.is_empty()).min();
-    let end = end.map(|end| end.max(start.clone())).unwrap_or_default();
-    Ok(ScanRange { start, end, limit, reverse: query.switch("reverse")?, keys_only: query.switch("keys_only")? })
+    let key = |name| query.bytes(name).unwrap_or_default();
+    let with_prefix = KeyRange::prefix(key("prefix"));
+    let start = key("start").to_vec().max(with_prefix.start);
+    let end = KeyBound::decode(key("end").to_vec()).min(with_prefix.end);
+    // A transaction sends the range back as a condition, which must not end before its start.
+    let end = end.map(|end| end.max(start.clone()));
+    Ok(ScanRange {
+        keys: KeyRange { start, end },
+        limit,
+        reverse: query.switch("reverse")?,
+        keys_only: query.switch("keys_only")?,
+    })
 }
 
 async fn page(node: &Node, caller: &Caller, range: &ScanRange, at: ReadOptions) -> Result<Page, Failure> {

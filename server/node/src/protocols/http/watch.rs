@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
-use mainstay_engine::{Lsn, TimelineId};
+use mainstay_engine::{KeyRange, Lsn, TimelineId};
 use mainstay_status::format::text::{hex, unhex};
 use serde_json::{Map, Value, json};
 use tokio_util::sync::CancellationToken;
@@ -27,7 +27,7 @@ use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::metrics::RequestKind;
 use crate::net::Connection;
-use crate::service::watch::{KeyRange, WatchPosition};
+use crate::service::watch::WatchPosition;
 use crate::service::{ChangeOperation, Failure, RecordChange, Service};
 
 /// Maximum silence of a stream. Clients leave a node that is silent for much longer, because it may be frozen.
@@ -52,7 +52,7 @@ pub(super) async fn watch(
 ) -> Result<Response, Failure> {
     let query = QueryParameters::new(&uri, &["key", "prefix", "after", "stale"])?;
     let range = match (query.bytes("key"), query.bytes("prefix")) {
-        (Some(key), None) => KeyRange::key(key),
+        (Some(key), None) => KeyRange::only(key),
         (None, Some(prefix)) => KeyRange::prefix(prefix),
         _ => return Err(Failure::bad("a watch needs either key or prefix; an empty prefix means all keys")),
     };
@@ -102,7 +102,7 @@ struct EventStream {
     caller: Caller,
     connection: Connection,
     /// What the caller must be allowed to read.
-    prefix: bytes::Bytes,
+    prefix: Vec<u8>,
     changes: BoxStream<'static, Result<RecordChange, Failure>>,
     cut_off: BoxFuture<'static, Failure>,
     end: CancellationToken,
@@ -170,7 +170,7 @@ fn operation(operation: &ChangeOperation) -> Value {
             "delete"
         }
         ChangeOperation::DeleteRange(range) => {
-            fields.extend([field("start", &range.start), field("end", &range.end)]);
+            fields.extend([field("start", &range.start), field("end", range.end.encoded())]);
             "delete_range"
         }
     };

@@ -94,7 +94,7 @@ pub(super) async fn execute(
         node.service.traffic().write(&origin, *operation);
     }
     write.set_caller(|| caller.describe());
-    let keys = operations.iter().map(|operation| operation.target().0).collect();
+    let keys = operations.iter().map(|operation| operation.keys()).collect();
     node.service.write_for(origin, keys, write).await.map_err(|failure| refusal(failure, unanswered))
 }
 
@@ -102,11 +102,11 @@ pub(super) async fn execute(
 fn scopes<'a>(conditions: &'a [Precondition], operations: &'a [Operation<'a>]) -> impl Iterator<Item = KeyScope<'a>> {
     let read = conditions.iter().map(|condition| match condition {
         Precondition::Key(condition) => KeyScope::Prefix(&condition.key),
-        Precondition::Range(range) => KeyScope::Range(&range.start, &range.end),
+        Precondition::Range(scanned) => KeyScope::Range(scanned.range.borrowed()),
     });
-    let written = operations.iter().map(|operation| match operation.target().0 {
+    let written = operations.iter().map(|operation| match operation.keys() {
         OperationKeys::Key(key) => KeyScope::Prefix(key),
-        OperationKeys::Range(start, end) => KeyScope::Range(start, end),
+        OperationKeys::Range(range) => KeyScope::Range(range),
     });
     // The check of a lease may read all its keys, so a series of puts with one lease shares it.
     let mut last = 0;

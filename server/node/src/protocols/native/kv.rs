@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mainstay_engine::batch::{Condition, Expect, Keyspace};
 use mainstay_engine::store::WriteId;
-use mainstay_engine::{CommitTs, Epoch, Lsn};
+use mainstay_engine::{CommitTs, Epoch, KeyRange, Lsn};
 use mainstay_proto::v1::kv_server::Kv;
 use mainstay_proto::v1::operation::Op;
 use mainstay_proto::{frames, v1};
@@ -25,7 +25,7 @@ use crate::net::{Connection, grpc_timeout};
 use crate::protocols::guard;
 use crate::protocols::streaming;
 use crate::service::traffic::{KeySummary, RequestSender};
-use crate::service::watch::{KeyRange, SeenRecord};
+use crate::service::watch::SeenRecord;
 use crate::service::{
     Ack, AcknowledgedWrite, ChangeOperation, Entry, Failure, HistoryQuery, Lease, Operation, Precondition, ReadOptions,
     RecordChange, ScanRange, ScannedRange, Service, Write, deadline,
@@ -50,7 +50,8 @@ fn condition(c: v1::Condition) -> Result<Precondition, Failure> {
         if c.expect.is_some() {
             return Err(Failure::bad("a condition has both a range and an expectation for a key; choose one"));
         }
-        return Ok(Precondition::Range(ScannedRange { start: c.key.to_vec(), end: end.to_vec(), lsn: Lsn(lsn), keys }));
+        let range = KeyRange::decode(c.key.to_vec(), end.to_vec());
+        return Ok(Precondition::Range(ScannedRange { range, lsn: Lsn(lsn), keys }));
     }
     let expect = match c.expect {
         Some(v1::condition::Expect::Exists(true)) => Expect::Exists,
@@ -94,7 +95,7 @@ pub(super) fn written_keys(r: &v1::WriteRequest) -> impl Iterator<Item = KeyScop
             Op::Put(p) => KeyScope::Prefix(&p.key),
             Op::Increment(i) => KeyScope::Prefix(&i.key),
             Op::Delete(d) => KeyScope::Prefix(&d.key),
-            Op::DeleteRange(d) => KeyScope::Range(&d.start, &d.end),
+            Op::DeleteRange(d) => KeyScope::Range(KeyRange::decode(&d.start, &d.end)),
         })
     });
     let mut last = 0;
@@ -103,7 +104,7 @@ pub(super) fn written_keys(r: &v1::WriteRequest) -> impl Iterator<Item = KeyScop
         _ => None,
     });
     let conditions = r.conditions.iter().map(|condition| match &condition.range {
-        Some(range) => KeyScope::Range(&condition.key, &range.end),
+        Some(range) => KeyScope::Range(KeyRange::decode(&condition.key, &range.end)),
         None => KeyScope::Prefix(&condition.key),
     });
     conditions.chain(operations).chain(leases)
@@ -153,11 +154,11 @@ pub(super) fn write(
             Op::Put(p) => Operation::Put(&p.key, &p.value, ttl(p)),
             Op::Increment(i) => Operation::Increment(&i.key, i.by),
             Op::Delete(d) => Operation::Delete(&d.key),
-            Op::DeleteRange(d) => Operation::DeleteRange(&d.start, &d.end),
+            Op::DeleteRange(d) => Operation::DeleteRange(KeyRange::decode(&d.start, &d.end)),
         };
         write.add(op, now)?;
         service.traffic().write(origin, op);
-        keys.add(op.target().0);
+        keys.add(op.keys());
     }
     write.set_caller(|| caller.describe());
     Ok(write)
@@ -208,7 +209,7 @@ pub(super) fn event(c: RecordChange) -> v1::WatchEvent {
             }
             ChangeOperation::Delete(key) => Op::Delete(v1::Delete { key }),
             ChangeOperation::DeleteRange(range) => {
-                Op::DeleteRange(v1::DeleteRange { start: range.start, end: range.end })
+                Op::DeleteRange(v1::DeleteRange { start: range.start, end: range.end.into_encoded() })
             }
         };
         v1::Operation { op: Some(op) }
@@ -306,14 +307,12 @@ impl Kv for KvApi {
         let is_for_primary = request.metadata().contains_key(super::forward::HEADER);
         let r = request.into_inner();
         let origin = caller.request_sender();
-        let start = r.start.clone();
-        let end = r.end.clone();
-        let check = move || caller.authorize(Action::Read, [KeyScope::Range(&start, &end)]).map_err(status);
+        let keys = KeyRange::decode(r.start.clone(), r.end.clone());
+        let check = move || caller.authorize(Action::Read, [KeyScope::Range(keys.borrowed())]).map_err(status);
         check()?;
         let at = read_at(r.consistency, r.at_lsn, r.max_lag_ms, r.settled).map_err(status)?;
         let range = ScanRange {
-            start: r.start.to_vec(),
-            end: r.end.to_vec(),
+            keys: KeyRange::decode(r.start.to_vec(), r.end.to_vec()),
             limit: r.limit,
             reverse: r.reverse,
             keys_only: r.keys_only,
@@ -330,9 +329,10 @@ impl Kv for KvApi {
     async fn history(&self, request: Request<v1::HistoryRequest>) -> Answer<v1::HistoryResponse> {
         let caller = caller(&request)?;
         let r = request.into_inner();
-        caller.authorize(Action::Read, [KeyScope::Range(&r.start, &r.end)]).map_err(status)?;
+        let range = KeyRange::decode(&r.start[..], &r.end[..]);
+        caller.authorize(Action::Read, [KeyScope::Range(range)]).map_err(status)?;
         let query = HistoryQuery { since: CommitTs(r.since_us), limit: r.limit, groups_deletes: r.group_deletes };
-        let found = self.service.history(caller.request_sender(), &r.start, &r.end, query).await.map_err(status)?;
+        let found = self.service.history(caller.request_sender(), range, query).await.map_err(status)?;
         let changes = found.changes.into_iter().map(|c| v1::KeyChange {
             key: c.key.into(),
             lsn: c.lsn.0,

@@ -18,7 +18,7 @@ use mainstay_engine::{Error, KeyRange, Lsn};
 use super::LeaseOwner;
 use crate::service::metadata::EtcdMetadata;
 use crate::service::system_keys::SystemKey;
-use crate::service::{Precondition, Write, prefix_end};
+use crate::service::{Precondition, Write};
 
 /// First byte of the key of a lease. Its value is the time to live in milliseconds, and its metadata the owner, if it has one.
 const LIVE: u8 = SystemKey::Lease as u8;
@@ -172,11 +172,13 @@ pub(super) fn keys(view: &View, id: u64) -> impl Iterator<Item = Result<Vec<u8>,
 
 /// Returns the keys that the next record of [`end`] has to read. It reads only the index.
 pub(super) fn next_keys_to_end(view: &View, id: u64) -> Result<Vec<Vec<u8>>, Error> {
-    let index = lease_key(KEYS, id);
-    let start = continuation(view, id)?.unwrap_or_else(|| index.clone());
+    let mut entries = KeyRange::prefix(&lease_key(KEYS, id));
+    if let Some(next) = continuation(view, id)? {
+        entries.start = next;
+    }
     let mut keys = Vec::new();
     let mut bytes = 0;
-    for entry in view.scan(Keyspace::SYSTEM, KeyRange::decode(&start, &prefix_end(&index)), false).take(RECORD_KEYS) {
+    for entry in view.scan(Keyspace::SYSTEM, entries.borrowed(), false).take(RECORD_KEYS) {
         let key = indexed_key(&entry?)?;
         bytes += key.len();
         keys.push(key);
@@ -195,19 +197,17 @@ fn continuation(view: &View, id: u64) -> Result<Option<Vec<u8>>, Error> {
 
 /// Ends a lease unless it was granted after `up_to`, or continues to delete its keys. Returns whether nothing is left to do.
 pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result<bool, Error> {
-    let index = lease_key(KEYS, id);
+    let mut entries = KeyRange::prefix(&lease_key(KEYS, id));
     let note = lease_key(ENDED, id);
-    let mut start = index.clone();
     if find(view, id)?.is_some_and(|(granted, _)| granted <= up_to) {
         batch.delete_in(Keyspace::SYSTEM, &lease_key(LIVE, id))?;
     } else if let Some(next) = continuation(view, id)? {
-        start = next;
+        entries.start = next;
         batch.delete_in(Keyspace::SYSTEM, &note)?;
     } else {
         return Ok(true);
     }
-    for (count, entry) in view.scan(Keyspace::SYSTEM, KeyRange::decode(&start, &prefix_end(&index)), false).enumerate()
-    {
+    for (count, entry) in view.scan(Keyspace::SYSTEM, entries.borrowed(), false).enumerate() {
         let entry = entry?;
         if count >= RECORD_KEYS || batch.encoded_len() >= RECORD_BYTES {
             batch.put_with(Keyspace::SYSTEM, &note, &Value::plain(&entry.key))?;

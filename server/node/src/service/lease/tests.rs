@@ -102,9 +102,10 @@ impl Model {
         let now = self.node.time();
         let expiry = CommitTs((now.0 / TICK_US + 1 + self.rng.below(4)) * TICK_US);
         let ttl = Duration::from_micros(expiry.0 - now.0);
+        let range = KeyRange::between([key], [key + 1]);
         let (operation, lifetime) = match self.rng.below(9) {
             0 => (Operation::Delete(&[key]), None),
-            1 => (Operation::DeleteRange(&[key], &[key + 1]), None),
+            1 => (Operation::DeleteRange(range.borrowed()), None),
             2 => (Operation::Put(&[key], b"", None), Some(Lifetime::Forever)),
             3..6 => (Operation::Put(&[key], b"", Some(ttl)), Some(Lifetime::Until(expiry))),
             _ => {

@@ -20,7 +20,7 @@ use mainstay_engine::store::Store;
 use mainstay_engine::table::Overrun;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Epoch, Error, Lsn, TimelineId};
+use mainstay_engine::{CommitTs, Epoch, Error, KeyRange, Lsn, TimelineId};
 use mainstay_replication::driver::Driver;
 use mainstay_tasks::spawn_blocking;
 use tokio::sync::{Semaphore, mpsc};
@@ -107,18 +107,24 @@ pub struct ScanPage {
 }
 
 /// The range and the options of a scan.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanRange {
-    /// First key.
-    pub start: Vec<u8>,
-    /// End of the range. The range does not include this key. Empty means the end of the keyspace.
-    pub end: Vec<u8>,
+    /// The keys to return.
+    pub keys: KeyRange,
     /// Maximum number of entries, or 0 for all.
     pub limit: u64,
     /// Scan in descending order.
     pub reverse: bool,
     /// Return empty values.
     pub keys_only: bool,
+}
+
+impl ScanRange {
+    /// Returns a scan of all these keys with their values, in ascending order.
+    #[must_use]
+    pub const fn of(keys: KeyRange) -> Self {
+        Self { keys, limit: 0, reverse: false, keys_only: false }
+    }
 }
 
 /// Maximum time that a read waits for the confirmation that this node is still the primary.
@@ -406,8 +412,7 @@ impl Service {
         range: ScanRange,
         at: ReadOptions,
     ) -> Result<mpsc::Receiver<Result<ScanPage, Failure>>, Failure> {
-        let trace =
-            self.trace(Kind::Scan, origin, [OperationKeys::Range(&range.start, &range.end)].into_iter().collect());
+        let trace = self.trace(Kind::Scan, origin, [OperationKeys::Range(range.keys.borrowed())].into_iter().collect());
         let started = async {
             let _timer = trace.timer();
             let full = |_| Failure::at_limit(Limit::Scans, "too many scans are open; try again shortly");
@@ -440,7 +445,7 @@ impl Service {
 
     async fn view_of_range(&self, range: &ScanRange, at: ReadOptions) -> Result<View, Failure> {
         let (view, _) = self.view(at).await?;
-        check_range_not_torn(&view, at, &range.start, &range.end).map(|()| view)
+        check_range_not_torn(&view, at, range.keys.borrowed()).map(|()| view)
     }
 }
 

@@ -130,6 +130,8 @@ pub(in crate::service) async fn commit_time(driver: &Driver, time: CommitTs) -> 
 
 #[cfg(test)]
 mod tests {
+    use mainstay_engine::KeyRange;
+
     use super::*;
     use crate::service::testing::{HOT, TestService, soon};
     use crate::service::{Operation, ScanRange};
@@ -194,7 +196,7 @@ mod tests {
             node.write([Operation::Put(b"large", &[7; 100 << 10], None)]).await.unwrap().unwrap();
             node.skip_time(2 * TTL);
             let scan = async || {
-                let range = ScanRange { start: start.into(), ..ScanRange::default() };
+                let range = ScanRange::of(KeyRange::starting_at(start.into()));
                 let mut pages = node.service.scan(Default::default(), range, ReadOptions::default()).await?;
                 while let Some(page) = pages.recv().await {
                     assert!(page?.entries.iter().all(|entry| entry.key != "token"));

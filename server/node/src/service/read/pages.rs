@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use mainstay_engine::KeyRange;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::{Scan, View};
 use tokio::runtime::Handle;
@@ -46,7 +45,7 @@ impl<'a> PageReader<'a> {
     fn new(service: &'a Service, view: &View, range: &ScanRange) -> Self {
         Self {
             service,
-            scan: view.scan(Keyspace::USER, KeyRange::decode(&range.start, &range.end), range.reverse),
+            scan: view.scan(Keyspace::USER, range.keys.borrowed(), range.reverse),
             keys_only: range.keys_only,
             left: if range.limit == 0 { u64::MAX } else { range.limit },
             arena: EntryArena::default(),
@@ -188,6 +187,7 @@ fn get_with_memory(
 
 #[cfg(test)]
 mod tests {
+    use mainstay_engine::KeyRange;
     use mainstay_tasks::spawn_blocking;
     use tokio::time::Instant;
 
@@ -220,7 +220,7 @@ mod tests {
         let keys = [b"x1", b"x2", b"x3", b"x4", b"x5", b"x6"];
         node.write(keys.map(|key| Operation::Put(key, &value, None))).await.unwrap().unwrap();
         for limit in 1..=keys.len() {
-            let range = ScanRange { start: b"x".to_vec(), limit: limit as u64, ..ScanRange::default() };
+            let range = ScanRange { limit: limit as u64, ..ScanRange::of(KeyRange::starting_at(b"x".to_vec())) };
             let mut pages = node.service.scan(Default::default(), range, ReadOptions::default()).await.unwrap();
             assert!(limit > 4 || pages.is_closed(), "a scan of one page needs no thread");
             let mut found = Vec::new();
@@ -244,7 +244,8 @@ mod tests {
         let stall = node.fs.stall_reads();
         let began = Instant::now();
         let origin = RequestSender { user: "export".into(), address: None };
-        let mut pages = node.service.scan(origin, ScanRange::default(), ReadOptions::default()).await.unwrap();
+        let mut pages =
+            node.service.scan(origin, ScanRange::of(KeyRange::all()), ReadOptions::default()).await.unwrap();
         until_held(&stall, 1).await;
         tokio::time::sleep(DISK).await;
         drop(stall);
@@ -271,13 +272,13 @@ mod tests {
         let others = node.service.streams.count(1 << 30);
         let mut scans = Vec::new();
         for (reverse, limit) in [(false, 9), (true, 9), (false, 2), (true, 3)] {
-            let range = ScanRange { start: b"x".to_vec(), reverse, limit, ..ScanRange::default() };
+            let range = ScanRange { reverse, limit, ..ScanRange::of(KeyRange::starting_at(b"x".to_vec())) };
             let mut pages = node.service.scan(Default::default(), range, ReadOptions::default()).await.unwrap();
             let first = soon("the small entry", pages.recv()).await.unwrap().unwrap().entries;
             assert_eq!(first.len(), 1);
             scans.push((first, pages, reverse, limit));
         }
-        node.write([Operation::DeleteRange(b"x", b"y")]).await.unwrap().unwrap();
+        node.write([Operation::DeleteRange(KeyRange::between(b"x", b"y"))]).await.unwrap().unwrap();
         drop(others);
         for (mut found, mut pages, reverse, limit) in scans {
             while let Some(page) = pages.recv().await {

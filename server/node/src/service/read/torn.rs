@@ -3,21 +3,22 @@
 //! A large comparison applies its differences in the order of the keys. The keys before its position are whole, and so are those
 //! after it. So only a read with keys on both sides is refused.
 
+use mainstay_engine::KeyRange;
 use mainstay_engine::tree::View;
 
 use super::ReadOptions;
 use crate::service::Failure;
 use crate::service::stamps::state::partly_compared;
 
-/// Refuses a fresh read of a range that a comparison has partly applied. An empty end is the end of the keyspace.
+/// Refuses a fresh read of a range that a comparison has partly applied.
 ///
 /// # Errors
 /// A comparison is in the middle of the range, or reading failed.
-pub fn check_range_not_torn(view: &View, at: ReadOptions, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+pub fn check_range_not_torn(view: &View, at: ReadOptions, range: KeyRange<&[u8]>) -> Result<(), Failure> {
     if at.stale || at.lsn.is_some() || at.time.is_some() {
         return Ok(());
     }
-    let Some(link) = partly_compared(view, start, end).map_err(Failure::of_read)? else { return Ok(()) };
+    let Some(link) = partly_compared(view, range).map_err(Failure::of_read)? else { return Ok(()) };
     let text = format!(
         "the comparison with the linked cluster {link} has reached only some of these keys, so the read could see a part of \
          an atomic write; try again later, read single keys, or use a stale read"
@@ -32,7 +33,9 @@ pub fn check_range_not_torn(view: &View, at: ReadOptions, start: &[u8], end: &[u
 pub(super) fn check_keys_not_torn(view: &View, at: ReadOptions, keys: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
     let keys = || keys.iter().map(AsRef::as_ref);
     match keys().min().zip(keys().max()) {
-        Some((first, last)) if first < last => check_range_not_torn(view, at, first, &[last, &[0]].concat()),
+        Some((first, last)) if first < last => {
+            check_range_not_torn(view, at, KeyRange::between(first, &[last, &[0]].concat()))
+        }
         _ => Ok(()),
     }
 }

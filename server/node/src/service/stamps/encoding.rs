@@ -186,15 +186,10 @@ impl ItemReader {
         view.get_with(TOMBSTONES, key, local_tombstone)?.transpose()
     }
 
-    /// Iterates over the items in `start..end`. An empty `end` means the end of the keyspace.
-    pub(crate) fn scan(
-        &self,
-        view: &View,
-        start: &[u8],
-        end: &[u8],
-    ) -> impl Iterator<Item = Result<(Bytes, LocalItem)>> {
-        let mut values = view.with_expired().scan(Keyspace::USER, KeyRange::decode(start, end), false).peekable();
-        let mut tombstones = view.scan(TOMBSTONES, KeyRange::decode(start, end), false).peekable();
+    /// Iterates over the items in a range.
+    pub(crate) fn scan(&self, view: &View, range: KeyRange<&[u8]>) -> impl Iterator<Item = Result<(Bytes, LocalItem)>> {
+        let mut values = view.with_expired().scan(Keyspace::USER, range, false).peekable();
+        let mut tombstones = view.scan(TOMBSTONES, range, false).peekable();
         std::iter::from_fn(move || {
             let is_tombstone = match (values.peek(), tombstones.peek()) {
                 (Some(Ok(value)), Some(Ok(tombstone))) => tombstone.key < value.key,

@@ -1,11 +1,11 @@
 //! What a cluster that has or had a link stores about itself.
 
-use mainstay_engine::Result;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::codec::Malformed;
 use mainstay_engine::store::Identity;
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
+use mainstay_engine::{KeyRange, Result};
 use mainstay_proto::v1::{LinkPosition, LinkState};
 use prost::Message;
 
@@ -37,13 +37,12 @@ pub(crate) fn is_of(state: &LinkState, identity: Identity) -> bool {
     state.cluster.as_ref().is_some_and(|c| c.cluster_id == identity.cluster.to_string())
 }
 
-/// Returns the name of a link whose comparison has applied the differences of only some keys in a range. An empty end is the end of
-/// the keyspace.
-pub(crate) fn partly_compared(view: &View, start: &[u8], end: &[u8]) -> Result<Option<String>> {
+/// Returns the name of a link whose comparison has applied the differences of only some keys in a range.
+pub(crate) fn partly_compared(view: &View, range: KeyRange<&[u8]>) -> Result<Option<String>> {
     for cluster in get::<LinkState>(view, &STATE)?.into_iter().flat_map(|state| state.linked) {
         let key = [&[SystemKey::LinkPosition as u8], cluster.cluster_id.as_bytes()].concat();
         let LinkPosition { compare_from, applied_until, .. } = get(view, &key)?.unwrap_or_default();
-        if compare_from.is_some_and(|from| *start < applied_until && (end.is_empty() || from < *end)) {
+        if compare_from.is_some_and(|from| *range.start < applied_until && range.end.is_after(&from)) {
             return Ok(Some(cluster.name));
         }
     }

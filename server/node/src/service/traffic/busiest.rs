@@ -88,6 +88,7 @@ pub(super) fn find(reads: &SampleWindow, writes: &SampleWindow, separator: &[u8]
 mod tests {
     use std::time::Duration;
 
+    use mainstay_engine::KeyRange;
     use tokio::time::{Instant, advance};
 
     use super::super::{OperationKeys, RequestSender, TrafficMonitor};
@@ -164,7 +165,7 @@ mod tests {
     async fn a_scan_of_everything_hides_no_writer_and_is_not_mixed_with_others() {
         let traffic = TrafficMonitor::default();
         let [export, web, rewriter] = ["export", "web", "rewriter"].map(user);
-        traffic.read(&export, OperationKeys::Range(b"", b""), 1 << 30);
+        traffic.read(&export, OperationKeys::Range(KeyRange::all()), 1 << 30);
         for n in 0..10_000 {
             traffic.write(&web, Operation::Delete(format!("session:{n}").as_bytes()));
             if n % 1_000 == 0 {

@@ -11,6 +11,7 @@ mod trace;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use mainstay_engine::KeyRange;
 use mainstay_proto::v1;
 use tokio::time::Instant;
 
@@ -44,8 +45,8 @@ impl RequestSender {
 pub enum OperationKeys<'a> {
     /// One key.
     Key(&'a [u8]),
-    /// The keys from the first one up to, but not including, the second one. An empty end is the end of the keyspace.
-    Range(&'a [u8], &'a [u8]),
+    /// The keys of a range.
+    Range(KeyRange<&'a [u8]>),
 }
 
 fn shortened(key: &[u8]) -> &[u8] {
@@ -56,7 +57,7 @@ fn shortened(key: &[u8]) -> &[u8] {
 #[derive(Clone, Debug, Default)]
 pub struct KeySummary {
     bytes: Vec<u8>,
-    /// For a range: where its end begins in `bytes`.
+    /// For a range: where its encoded end begins in `bytes`.
     end_at: Option<u16>,
     count: u32,
 }
@@ -68,8 +69,8 @@ impl KeySummary {
         match target {
             _ if self.count > 0 => {}
             OperationKeys::Key(key) => self.bytes.extend_from_slice(shortened(key)),
-            OperationKeys::Range(start, end) => {
-                self.bytes = [shortened(start), shortened(end)].concat();
+            OperationKeys::Range(KeyRange { start, end }) => {
+                self.bytes = [shortened(start), shortened(end.encoded())].concat();
                 self.end_at = Some(shortened(start).len() as u16);
             }
         }
@@ -91,7 +92,7 @@ impl KeySummary {
 
     fn first(&self) -> OperationKeys<'_> {
         let range = self.end_at.map(|at| self.bytes.split_at(at.into()));
-        range.map_or(OperationKeys::Key(&self.bytes), |(start, end)| OperationKeys::Range(start, end))
+        range.map_or(OperationKeys::Key(&self.bytes), |(start, end)| OperationKeys::Range(KeyRange::decode(start, end)))
     }
 }
 
@@ -140,8 +141,7 @@ impl TrafficMonitor {
     /// Counts an operation of a write, whether it succeeds or not. So a full disk does not hide the client that has filled it.
     #[inline]
     pub fn write(&self, origin: &RequestSender, operation: Operation<'_>) {
-        let (target, bytes) = operation.target();
-        self.writes.offer(origin, target, 1, bytes);
+        self.writes.offer(origin, operation.keys(), 1, operation.bytes());
     }
 
     /// Keeps a request that has ended `now`, if it was slow.

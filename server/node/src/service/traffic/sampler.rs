@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
+use mainstay_engine::{KeyBound, KeyRange};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -87,7 +88,8 @@ fn draw() -> u64 {
 }
 
 /// Returns the longest prefix that all keys of a range have.
-fn common_prefix<'a>(start: &'a [u8], end: &[u8]) -> &'a [u8] {
+fn common_prefix(range: KeyRange<&[u8]>) -> &[u8] {
+    let KeyRange { start, end: KeyBound::Key(end) } = range else { return &[] };
     let shared = start.iter().zip(end).take_while(|(a, b)| a == b).count();
     let is_successor = matches!((start.get(shared), &end[shared..]), (Some(a), [b]) if a.checked_add(1) == Some(*b));
     &start[..shared + usize::from(is_successor)]
@@ -108,10 +110,12 @@ impl Sampler {
     fn keep(&self, sender: &RequestSender, target: OperationKeys<'_>, [requests, bytes]: [f64; 2], chance: f64) {
         let (name, is_prefix) = match target {
             OperationKeys::Key(key) => (key, key.len() >= KEY_BYTES_MAX),
-            OperationKeys::Range(start, end) if end.strip_suffix(&[0]) == Some(start) => {
+            OperationKeys::Range(KeyRange { start, end: KeyBound::Key(end) })
+                if end.strip_suffix(&[0]) == Some(start) =>
+            {
                 (start, start.len() >= KEY_BYTES_MAX)
             }
-            OperationKeys::Range(start, end) => (common_prefix(start, end), true),
+            OperationKeys::Range(range) => (common_prefix(range), true),
         };
         let at = Instant::now();
         let sender = sender.clone();
@@ -168,7 +172,11 @@ mod tests {
             ("", "", ""),
         ];
         for (start, end, prefix) in cases {
-            assert_eq!(common_prefix(start.as_bytes(), end.as_bytes()), prefix.as_bytes(), "{start}..{end}");
+            assert_eq!(
+                common_prefix(KeyRange::decode(start.as_bytes(), end.as_bytes())),
+                prefix.as_bytes(),
+                "{start}..{end}"
+            );
         }
     }
 }

@@ -101,7 +101,7 @@ impl SlowLog {
             all.extend(list.lock().requests.iter().map(|(ended, took, request)| {
                 let (key, end) = match request.keys.first() {
                     OperationKeys::Key(key) => (key, None),
-                    OperationKeys::Range(start, end) => (start, Some(end.to_vec().into())),
+                    OperationKeys::Range(range) => (range.start, Some(range.end.encoded().to_vec().into())),
                 };
                 v1::SlowRequest {
                     node_id,

@@ -1,4 +1,4 @@
-//! The changes that a record makes to the keys of users, and the ranges that select among them.
+//! The changes that a record makes to the keys of users.
 
 use std::sync::{Arc, OnceLock};
 
@@ -7,62 +7,16 @@ use mainstay_backup::author::Author;
 use mainstay_engine::batch::{Keyspace, Op, ops};
 use mainstay_engine::record::{Kind, Record};
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Epoch, Error, Lsn};
+use mainstay_engine::{CommitTs, Epoch, Error, KeyRange, Lsn};
 
 use super::SeenRecord;
-use crate::service::prefix_end;
 
-/// The keys from `start` up to, but not including, `end`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyRange {
-    /// The first key.
-    pub start: Bytes,
-    /// The key after the range. Empty means the end of the keyspace.
-    pub end: Bytes,
-}
-
-impl KeyRange {
-    /// Returns the range of all keys with a prefix.
-    #[must_use]
-    pub fn prefix(prefix: &[u8]) -> Self {
-        Self { start: Bytes::copy_from_slice(prefix), end: prefix_end(prefix).into() }
+/// Whether an operation can change a key of a range.
+pub(super) fn can_change(op: &Op<'_>, keys: &KeyRange<Bytes>) -> bool {
+    match *op {
+        Op::Put { key, .. } | Op::Delete { key, .. } => keys.contains(key),
+        Op::DeleteRange { range, .. } => keys.overlaps(range),
     }
-
-    /// Returns the range of one key.
-    #[must_use]
-    pub fn key(key: &[u8]) -> Self {
-        let end = Bytes::from([key, &[0]].concat());
-        Self { start: end.slice(..key.len()), end }
-    }
-
-    pub(super) fn contains(&self, key: &[u8]) -> bool {
-        *self.start <= *key && is_before(key, &self.end)
-    }
-
-    pub(super) fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
-        let start = start.max(&self.start);
-        is_before(start, end) && is_before(start, &self.end)
-    }
-
-    pub(super) fn intersection(&self, other: &Self) -> Option<Self> {
-        let start = std::cmp::max(&self.start, &other.start);
-        let end = [&self.end, &other.end].into_iter().filter(|end| !end.is_empty()).min();
-        self.overlaps(&other.start, &other.end)
-            .then(|| Self { start: start.clone(), end: end.cloned().unwrap_or_default() })
-    }
-
-    /// Whether an operation can change a key of this range.
-    pub(super) fn is_changed_by(&self, op: &Op<'_>) -> bool {
-        match *op {
-            Op::Put { key, .. } | Op::Delete { key, .. } => self.contains(key),
-            Op::DeleteRange { range, .. } => self.overlaps(range.start, range.end.encoded()),
-        }
-    }
-}
-
-/// Whether a key comes before the end of a range.
-pub(super) fn is_before(key: &[u8], end: &[u8]) -> bool {
-    end.is_empty() || key < end
 }
 
 /// A value with all that is stored with it.
@@ -100,7 +54,7 @@ pub enum ChangeOperation {
     /// A key was deleted, if it existed.
     Delete(Bytes),
     /// All keys of a range were deleted.
-    DeleteRange(KeyRange),
+    DeleteRange(KeyRange<Bytes>),
 }
 
 /// The changes that one record makes. A progress message has no operations, only an LSN.
@@ -139,10 +93,7 @@ impl RecordChange {
                     ChangeOperation::Put(body.slice_ref(key), StoredValue::decode(&body.slice_ref(envelope))?)
                 }
                 Op::Delete { key, .. } => ChangeOperation::Delete(body.slice_ref(key)),
-                Op::DeleteRange { range, .. } => ChangeOperation::DeleteRange(KeyRange {
-                    start: body.slice_ref(range.start),
-                    end: body.slice_ref(range.end.encoded()),
-                }),
+                Op::DeleteRange { range, .. } => ChangeOperation::DeleteRange(range.map(|key| body.slice_ref(key))),
             })
         };
         let header = record.header;
@@ -168,7 +119,7 @@ impl RecordChange {
 
     /// Returns the part of the change that concerns a range, or `None` if there is none.
     #[must_use]
-    pub fn within(&self, range: &KeyRange) -> Option<Self> {
+    pub fn within(&self, range: &KeyRange<Bytes>) -> Option<Self> {
         let select = |op: &ChangeOperation| match op {
             ChangeOperation::Put(key, _) | ChangeOperation::Delete(key) => range.contains(key).then(|| op.clone()),
             ChangeOperation::DeleteRange(deleted) => range.intersection(deleted).map(ChangeOperation::DeleteRange),
@@ -201,7 +152,7 @@ mod tests {
 
     #[test]
     fn a_watcher_sees_only_the_part_of_a_range_with_its_prefix() {
-        let keys = |[start, end]: [&'static str; 2]| KeyRange { start: start.into(), end: end.into() };
+        let keys = |[start, end]: [&'static str; 2]| KeyRange::decode(Bytes::from(start), Bytes::from(end));
         for (range, prefix, seen) in [
             (["a", "c"], "", Some(["a", "c"])),
             (["a", ""], "", Some(["a", ""])),
@@ -212,7 +163,7 @@ mod tests {
             (["a", "b"], "b/", None),
             (["b0", "c"], "b/", None),
         ] {
-            let found = KeyRange::prefix(prefix.as_bytes()).intersection(&keys(range));
+            let found = KeyRange::prefix(prefix.as_bytes()).map(Bytes::from).intersection(&keys(range));
             assert_eq!(found, seen.map(keys), "{range:?} {prefix}");
         }
     }

@@ -4,15 +4,15 @@
 //! until a record deletes it, because watchers learn of the expiry only from that record.
 
 use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Unbounded};
+use std::ops::Bound::Unbounded;
 
 use bytes::Bytes;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::tree::{Scan, View};
-use mainstay_engine::{Error, Lsn};
+use mainstay_engine::{Error, KeyBound, KeyRange, Lsn};
 use mainstay_replication::driver::Driver;
 
-use super::change::{ChangeOperation, KeyRange, PreviousValue, RecordChange, StoredValue, is_before};
+use super::change::{ChangeOperation, PreviousValue, RecordChange, StoredValue};
 use crate::service::{Failure, RoleChecks, Service};
 
 /// The effects that a watch asks for.
@@ -90,11 +90,7 @@ impl Effects<'_> {
                 Some(ChangeOperation::Put(key, value)) if filter.puts => (key, Some(value)),
                 Some(ChangeOperation::Delete(key)) if filter.deletes => (key, None),
                 Some(ChangeOperation::DeleteRange(range)) if filter.deletes => {
-                    self.deleted = Some(Box::new(self.before()?.scan(
-                        Keyspace::USER,
-                        mainstay_engine::KeyRange::decode(&range.start, &range.end),
-                        false,
-                    )));
+                    self.deleted = Some(Box::new(self.before()?.scan(Keyspace::USER, range.borrowed(), false)));
                     continue;
                 }
                 Some(_) => continue,
@@ -142,12 +138,12 @@ fn last_for_each_key(operations: Vec<ChangeOperation>) -> Vec<ChangeOperation> {
     if operations.len() < 2 {
         return operations;
     }
-    let mut untouched = UntouchedRanges(BTreeMap::from([(Bytes::new(), Bytes::new())]));
+    let mut untouched = UntouchedRanges(BTreeMap::from([(Bytes::new(), KeyBound::End)]));
     let mut last = Vec::new();
     for operation in operations.into_iter().rev() {
         match &operation {
             ChangeOperation::Put(key, _) | ChangeOperation::Delete(key) => {
-                last.extend(untouched.take_last(&KeyRange::key(key)).map(|_| operation));
+                last.extend(untouched.take_last(&KeyRange::only(key).map(Bytes::from)).map(|_| operation));
             }
             ChangeOperation::DeleteRange(range) => {
                 last.extend(std::iter::from_fn(|| untouched.take_last(range)).map(ChangeOperation::DeleteRange));
@@ -159,21 +155,22 @@ fn last_for_each_key(operations: Vec<ChangeOperation>) -> Vec<ChangeOperation> {
 }
 
 /// The starts and ends of the disjoint ranges that no later operation changes.
-struct UntouchedRanges(BTreeMap<Bytes, Bytes>);
+struct UntouchedRanges(BTreeMap<Bytes, KeyBound<Bytes>>);
 
 impl UntouchedRanges {
     /// Removes and returns the last untouched part of a range.
-    fn take_last(&mut self, range: &KeyRange) -> Option<KeyRange> {
-        let below = if range.end.is_empty() { Unbounded } else { Excluded(&*range.end) };
-        let (start, end) = self.0.range::<[u8], _>((Unbounded, below)).next_back()?;
+    fn take_last(&mut self, range: &KeyRange<Bytes>) -> Option<KeyRange<Bytes>> {
+        let (start, end) = self.0.range::<[u8], _>((Unbounded, range.end.excluded())).next_back()?;
         let whole = KeyRange { start: start.clone(), end: end.clone() };
         let taken = whole.intersection(range)?;
         self.0.remove(&whole.start);
         if whole.start < taken.start {
-            self.0.insert(whole.start, taken.start.clone());
+            self.0.insert(whole.start, KeyBound::Key(taken.start.clone()));
         }
-        if !taken.end.is_empty() && is_before(&taken.end, &whole.end) {
-            self.0.insert(taken.end.clone(), whole.end);
+        if let KeyBound::Key(end) = &taken.end
+            && whole.end.is_after(end)
+        {
+            self.0.insert(end.clone(), whole.end);
         }
         Some(taken)
     }

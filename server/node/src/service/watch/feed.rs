@@ -8,17 +8,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mainstay_engine::log::{Chunk, Reader};
 use mainstay_engine::record::{Record, TimelineStart};
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
-use mainstay_engine::{Error, Lsn};
+use mainstay_engine::{Error, KeyRange, Lsn};
 use mainstay_tasks::block_in_place;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::change::{KeyRange, RecordChange, follows_gap, user_ops};
+use super::change::{RecordChange, can_change, follows_gap, user_ops};
 use super::index::{WatchIndex, WatchKey};
 use crate::limits::Limit;
 use crate::service::Failure;
@@ -65,7 +66,7 @@ pub(super) struct FeedState {
 
 #[derive(Debug)]
 pub(super) struct Watch {
-    pub range: KeyRange,
+    pub range: KeyRange<Bytes>,
     from: Lsn,
     /// The reader's position when the watch was added. Up to there, it has not queued records for this watch.
     joined: Lsn,
@@ -96,7 +97,7 @@ impl WatchFeed {
         self: &Arc<Self>,
         store: &Arc<Store>,
         key: WatchKey,
-        range: KeyRange,
+        range: KeyRange<Bytes>,
         from: Lsn,
         wake: Arc<Notify>,
     ) -> Result<(), Failure> {
@@ -210,7 +211,7 @@ impl FeedState {
         for op in user_ops(record.header.kind, record.body) {
             let op = op?;
             self.index.candidates(&op, |key| {
-                if let Some(watch) = self.watches.get(&key).filter(|watch| watch.range.is_changed_by(&op)) {
+                if let Some(watch) = self.watches.get(&key).filter(|watch| can_change(&op, &watch.range)) {
                     watch.note(key, lsn, lsn, &mut self.unread);
                     is_watched = true;
                 }
@@ -237,8 +238,8 @@ impl FeedState {
     }
 }
 
-fn watch_bytes(range: &KeyRange) -> usize {
-    WATCH_BYTES + 2 * range.start.len() + range.end.len()
+fn watch_bytes(range: &KeyRange<Bytes>) -> usize {
+    WATCH_BYTES + 2 * range.start.len() + range.end.key().map_or(0, <[u8]>::len)
 }
 
 /// Reads the first records between two applied LSNs. Reuses `reader` if it is positioned at `from`.

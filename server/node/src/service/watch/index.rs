@@ -7,10 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use bytes::Bytes;
+use mainstay_engine::KeyRange;
 use mainstay_engine::batch::Op;
-
-use super::change::KeyRange;
-use crate::service::prefix_end;
 
 /// Identifies a watch within a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -24,11 +22,11 @@ pub(super) struct WatchKey {
 pub(super) struct WatchIndex(BTreeMap<Bytes, BTreeSet<WatchKey>>);
 
 impl WatchIndex {
-    pub(super) fn insert(&mut self, range: &KeyRange, watch: WatchKey) {
+    pub(super) fn insert(&mut self, range: &KeyRange<Bytes>, watch: WatchKey) {
         self.0.entry(Bytes::copy_from_slice(stem(range))).or_default().insert(watch);
     }
 
-    pub(super) fn remove(&mut self, range: &KeyRange, watch: WatchKey) {
+    pub(super) fn remove(&mut self, range: &KeyRange<Bytes>, watch: WatchKey) {
         let stem = stem(range);
         if self.0.get_mut(stem).is_some_and(|watches| watches.remove(&watch) && watches.is_empty()) {
             self.0.remove(stem);
@@ -37,9 +35,8 @@ impl WatchIndex {
 
     /// Calls `visit` with every watch whose stem is a prefix of a key that the operation can change.
     pub(super) fn candidates(&self, op: &Op<'_>, mut visit: impl FnMut(WatchKey)) {
-        let (Op::Put { key, .. }
-        | Op::Delete { key, .. }
-        | Op::DeleteRange { range: mainstay_engine::KeyRange { start: key, .. }, .. }) = *op;
+        let (Op::Put { key, .. } | Op::Delete { key, .. } | Op::DeleteRange { range: KeyRange { start: key, .. }, .. }) =
+            *op;
         let mut bound = Included(key);
         while let Some((stem, watches)) = self.0.range::<[u8], _>((Unbounded, bound)).next_back() {
             if key.starts_with(stem) {
@@ -61,8 +58,11 @@ impl WatchIndex {
     }
 }
 
-fn stem(range: &KeyRange) -> &[u8] {
-    if range.end == prefix_end(&range.start) { &range.start } else { common_prefix(&range.start, &range.end) }
+fn stem(range: &KeyRange<Bytes>) -> &[u8] {
+    if range.end.borrowed() == KeyRange::prefix(&range.start).end.borrowed() {
+        return &range.start;
+    }
+    range.end.key().map_or(&[], |end| common_prefix(&range.start, end))
 }
 
 fn common_prefix<'a>(a: &'a [u8], b: &[u8]) -> &'a [u8] {

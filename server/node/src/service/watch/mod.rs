@@ -1,7 +1,7 @@
 //! Watches: streams of committed changes, read from the log.
 //!
-//! A watch never sends uncommitted changes \[I2\], and never skips one. If it ends early, the watcher receives an
-//! error. Every protocol uses a [`Watcher`], and one reader of the log (`feed`) serves them all.
+//! A watch never sends an uncommitted change, because a failover could remove it \[I2\]. It never skips a change: if it ends early,
+//! the watcher receives an error. Every protocol uses a [`Watcher`], and one reader of the log (`feed`) serves them all.
 
 mod change;
 mod contact;
@@ -15,9 +15,10 @@ mod watcher;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use mainstay_engine::store::Store;
-use mainstay_engine::{Error, Lsn, TimelineId};
+use mainstay_engine::{Error, KeyRange, Lsn, TimelineId};
 use mainstay_tasks::block_in_place;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -27,7 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::read::undone;
 use super::{Code, Failure, Service};
 use crate::service::RoleChecks;
-pub use change::{ChangeOperation, KeyRange, RecordChange, StoredValue};
+pub use change::{ChangeOperation, RecordChange, StoredValue};
 pub use effects::{EffectFilter, KeyEffect};
 pub(super) use feed::WatchFeed;
 pub(crate) use feed::read_log;
@@ -64,7 +65,7 @@ impl Service {
         }
         check_not_undone(store, from)?;
         let watcher = self.watcher()?;
-        watcher.add(ONLY, range, from)?;
+        watcher.add(ONLY, range.map(Bytes::from), from)?;
         let (tx, rx) = mpsc::channel(1);
         let service = self.clone();
         let epoch = self.driver.require_primary().ok().map(|(_, epoch, _)| epoch);

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::Store;
-use mainstay_engine::{Error, Lsn};
+use mainstay_engine::{Error, KeyRange, Lsn};
 
-use super::change::{ChangeOperation, KeyRange, RecordChange, StoredValue};
+use super::change::{ChangeOperation, RecordChange, StoredValue};
 use crate::service::read::oldest_readable;
 
 /// Maximum memory of the rebuilt changes of a watch, in bytes. They are one page, because each page would read the whole range.
@@ -19,7 +19,7 @@ const BYTES_MAX: usize = 4 << 20;
 /// Returns the changes of a range from LSN `first` to `last`, or `None` if the tree may lack some or they are too large.
 pub(super) fn rebuild(
     store: &Store,
-    range: &KeyRange,
+    range: &KeyRange<Bytes>,
     first: Lsn,
     last: Lsn,
 ) -> Result<Option<Vec<RecordChange>>, Error> {
@@ -29,7 +29,7 @@ pub(super) fn rebuild(
     }
     let mut changes = BTreeMap::new();
     let mut total = 0;
-    let mut all = view.changes(Keyspace::USER, mainstay_engine::KeyRange::decode(&range.start, &range.end));
+    let mut all = view.changes(Keyspace::USER, range.borrowed());
     while let Some(found) = all.next().transpose()? {
         if found.lsn <= first {
             all.skip_key();

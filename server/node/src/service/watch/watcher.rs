@@ -7,15 +7,16 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use mainstay_engine::log::Reader;
 use mainstay_engine::store::Store;
 use mainstay_engine::table::ReadBudget;
-use mainstay_engine::{Error, Lsn};
+use mainstay_engine::{Error, KeyRange, Lsn};
 use mainstay_tasks::block_in_place;
 use tokio::sync::Notify;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use super::change::{KeyRange, RecordChange, follows_gap, user_ops};
+use super::change::{RecordChange, can_change, follows_gap, user_ops};
 use super::feed::{CHUNK_BYTES, WatchFeed, read_log};
 use super::index::WatchKey;
 use super::rebuild::rebuild;
@@ -114,7 +115,7 @@ impl Watcher {
     ///
     /// # Errors
     /// The node has too many watches.
-    pub fn add(&self, id: i64, range: KeyRange, from: Lsn) -> Result<(), Failure> {
+    pub fn add(&self, id: i64, range: KeyRange<Bytes>, from: Lsn) -> Result<(), Failure> {
         self.feed.add(&self.store, self.key(id), range, from, Arc::clone(&self.wake))
     }
 
@@ -223,7 +224,7 @@ impl Watcher {
         for record in chunk.records() {
             let record = record?;
             let mut ops = user_ops(record.header.kind, record.body);
-            if follows_gap(&record) || !ops.all(|op| op.is_ok_and(|op| !range.is_changed_by(&op))) {
+            if follows_gap(&record) || !ops.all(|op| op.is_ok_and(|op| !can_change(&op, &range))) {
                 changes.extend(RecordChange::decode(&record)?.within(&range));
             }
         }

@@ -4,7 +4,7 @@
 //! has those puts. Forgetting a gap is always safe: the check then steps over its keys.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, ControlFlow};
 
 use mainstay_engine::batch::{self, Batch, Keyspace, Op};
 use mainstay_engine::log::Reader;
@@ -12,7 +12,7 @@ use mainstay_engine::record::Kind;
 use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::table::within_steps;
 use mainstay_engine::tree::{ScanEntry, View};
-use mainstay_engine::{Epoch, KeyRange, Lsn, Result};
+use mainstay_engine::{Epoch, KeyBound, KeyRange, Lsn, Result};
 
 use super::Write;
 use super::ranges::ScannedRange;
@@ -29,16 +29,11 @@ pub(super) const fn steps_for(bytes: usize) -> u64 {
     bytes as u64 / 32
 }
 
-/// Whether a key is before the end of a range. An empty end is the end of the keyspace.
-fn is_before(key: &[u8], end: &[u8]) -> bool {
-    end.is_empty() || key < end
-}
-
 /// Ranges without live keys.
 #[derive(Debug, Default)]
 pub(super) struct EmptyRanges {
     /// The end of each gap by its start. Gaps do not overlap.
-    ends: BTreeMap<Vec<u8>, Vec<u8>>,
+    ends: BTreeMap<Vec<u8>, KeyBound>,
     /// A log reader at the first record that the gaps do not reflect.
     log: Option<Reader>,
 }
@@ -59,36 +54,39 @@ impl EmptyRanges {
         gaps
     }
 
-    /// Adds the gaps of a range. Returns `None` if the search must end.
+    /// Adds the gaps of a range, and says whether the search can continue with the next range.
     fn search(
         &mut self,
         view: &View,
-        range: &ScannedRange,
+        scanned: &ScannedRange,
         steps: &mut u64,
         accepts: &mut impl FnMut(usize) -> bool,
-    ) -> Option<()> {
-        let parts: Vec<_> =
-            self.parts(&range.start, &range.end).map(|(start, end)| (start.to_vec(), end.to_vec())).collect();
+    ) -> ControlFlow<()> {
+        let parts: Vec<_> = self.parts(scanned.range.borrowed()).map(|part| part.to_vec()).collect();
         let mut keys = 0;
-        for (mut from, end) in parts {
-            let mut scan = view.scan(Keyspace::USER, KeyRange::decode(&from, &end), false);
+        for mut rest in parts {
+            let mut scan = view.scan(Keyspace::USER, rest.borrowed(), false);
             loop {
                 let before = *steps;
-                let entry = within_steps(steps, || scan.next_entry())?.ok()?;
-                let key = entry.map(|entry| entry.key);
-                let is_empty = key.map_or(!is_before(&from, &end), |key| key == from);
+                let Some(Ok(entry)) = within_steps(steps, || scan.next_entry()) else { return ControlFlow::Break(()) };
+                let gap = entry.map_or(rest.borrowed(), |entry| KeyRange::between(&rest.start[..], entry.key));
                 let needed = steps_for(entry.map_or(0, |entry| entry.envelope.len()));
-                if before - *steps >= GAP_STEPS_MIN + needed && !is_empty && self.ends.len() < GAPS_MAX {
-                    self.ends.insert(from.clone(), key.unwrap_or(&end).to_vec());
+                if before - *steps >= GAP_STEPS_MIN + needed && !gap.is_empty() && self.ends.len() < GAPS_MAX {
+                    let KeyRange { start, end } = gap.to_vec();
+                    self.ends.insert(start, end);
                 }
                 let Some(ScanEntry { key, lsn, envelope }) = entry else { break };
                 keys += 1;
-                (keys <= range.keys && lsn <= range.lsn && accepts(key.len() + envelope.len())).then_some(())?;
-                key.clone_into(&mut from);
-                from.push(0);
+                // The check ends at the first change, so it would not reach any later gap.
+                let has_changed = keys > scanned.keys || lsn > scanned.lsn;
+                if has_changed || !accepts(key.len() + envelope.len()) {
+                    return ControlFlow::Break(());
+                }
+                key.clone_into(&mut rest.start);
+                rest.start.push(0);
             }
         }
-        Some(())
+        ControlFlow::Continue(())
     }
 
     /// Makes the gaps valid for the newest state. It waits for no disk.
@@ -127,20 +125,18 @@ impl EmptyRanges {
         let mut earlier = self.ends.range_mut::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         match earlier.next_back() {
             Some((start, _)) if start == key => drop(self.ends.remove(key)),
-            Some((_, end)) if is_before(key, end) => key.clone_into(end),
+            Some((_, end)) if end.is_after(key) => *end = KeyBound::Key(key.to_vec()),
             _ => {}
         }
     }
 
     /// Returns the parts of a range that are outside of all gaps, in their order.
-    pub(super) fn parts<'a>(&'a self, start: &'a [u8], end: &'a [u8]) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
-        let gaps = self.ends.iter().filter(move |(from, to)| is_before(start, to) && is_before(from, end));
-        let starts = [start].into_iter().chain(gaps.clone().map(|(_, to)| &to[..]).filter(|to| !to.is_empty()));
-        let ends = gaps.map(|(from, _)| Some(&from[..])).chain([None]);
-        starts.zip(ends).filter_map(move |(from, gap)| match gap {
-            Some(gap) => (from < gap).then_some((from, gap)),
-            None => is_before(from, end).then_some((from, end)),
-        })
+    pub(super) fn parts<'a>(&'a self, range: KeyRange<&'a [u8]>) -> impl Iterator<Item = KeyRange<&'a [u8]>> {
+        let gaps = self.ends.iter().filter(move |(start, end)| end.is_after(range.start) && range.end.is_after(start));
+        // A part starts where the range starts or a gap ends, and it ends where the next gap starts or the range ends.
+        let starts = [range.start].into_iter().chain(gaps.clone().filter_map(|(_, end)| end.key()));
+        let ends = gaps.map(|(start, _)| KeyBound::Key(&start[..])).chain([range.end]);
+        starts.zip(ends).map(|(start, end)| KeyRange { start, end }).filter(|part| !part.is_empty())
     }
 }
 
@@ -151,17 +147,20 @@ mod tests {
     #[test]
     fn the_parts_of_a_range_have_exactly_its_keys_outside_of_the_gaps() {
         let keys = ["", "a", "b", "c", "d", "e"].map(str::as_bytes);
+        let is_before = |key: &[u8], end: &[u8]| end.is_empty() || key < end;
         let has = |(start, end): (&[u8], &[u8]), key: &[u8]| start <= key && is_before(key, end);
         let ranges = || keys.into_iter().flat_map(|start| keys.map(|end| (start, end)));
         let valid = || ranges().filter(|range| has(*range, range.0));
         let pairs = valid().flat_map(|a| valid().filter(move |b| !is_before(b.0, a.1)).map(move |b| [a, b]));
         for (two, put) in pairs.flat_map(|two| keys.map(|put| (two, put))) {
-            let mut gaps =
-                EmptyRanges { ends: two.map(|(start, end)| (start.to_vec(), end.to_vec())).into(), log: None };
+            let mut gaps = EmptyRanges {
+                ends: two.map(|(start, end)| (start.to_vec(), KeyBound::decode(end.to_vec()))).into(),
+                log: None,
+            };
             gaps.end_at(put);
             let is_skipped = |key| two.iter().any(|gap| has(*gap, key) && !(has(*gap, put) && put <= key));
             for (range, key) in ranges().flat_map(|range| keys.map(|key| (range, key))) {
-                let times = gaps.parts(range.0, range.1).filter(|part| has(*part, key)).count();
+                let times = gaps.parts(KeyRange::decode(range.0, range.1)).filter(|part| part.contains(key)).count();
                 assert_eq!(
                     times,
                     usize::from(has(range, key) && !is_skipped(key)),

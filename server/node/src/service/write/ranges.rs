@@ -3,7 +3,7 @@
 //! A key that is not newer than the scan was part of its result. So if the range has as many keys as the scan returned, and none is
 //! newer, no key was added, changed or deleted. That needs neither tombstones nor history.
 //!
-//! All other writes wait during the check, so the ranges of a write share a limit of steps \[I12\].
+//! All other writes wait during the check, so the ranges of a write share a limit of steps. That bounds the wait \[I12\].
 
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::store::{Newest, Store};
@@ -25,10 +25,8 @@ const STEPS_MAX: u64 = 250_000;
 /// A range that a transaction has scanned, and that must be unchanged when the transaction commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScannedRange {
-    /// First key.
-    pub start: Vec<u8>,
-    /// End of the range, exclusive. Empty means the end of the keyspace.
-    pub end: Vec<u8>,
+    /// The keys that the scan has covered.
+    pub range: KeyRange,
     /// The LSN at which the scan read the range.
     pub lsn: Lsn,
     /// Number of keys that the scan has returned.
@@ -71,8 +69,8 @@ impl RangeChecker {
     }
 
     /// Returns whether a range is unchanged.
-    pub(super) fn holds(&mut self, newest: &Newest, range: &ScannedRange) -> Result<bool, Abort> {
-        if !(self.first_lsn..=newest.view().lsn()).contains(&range.lsn) {
+    pub(super) fn holds(&mut self, newest: &Newest, scanned: &ScannedRange) -> Result<bool, Abort> {
+        if !(self.first_lsn..=newest.view().lsn()).contains(&scanned.lsn) {
             return Ok(false);
         }
         if self.bytes > BYTES_MAX {
@@ -81,20 +79,20 @@ impl RangeChecker {
         }
         let compared = within_steps(&mut self.steps_left, || -> Result<bool, Error> {
             let mut found = 0;
-            for (start, end) in self.gaps.parts(&range.start, &range.end) {
-                let mut scan = newest.scan(Keyspace::USER, KeyRange::decode(start, end), false);
+            for part in self.gaps.parts(scanned.range.borrowed()) {
+                let mut scan = newest.scan(Keyspace::USER, part, false);
                 while let Some(entry) = scan.next_entry()? {
-                    if entry.lsn > range.lsn || found == range.keys {
+                    if entry.lsn > scanned.lsn || found == scanned.keys {
                         return Ok(false);
                     }
                     found += 1;
                     // Looking for a further key could load a large value beyond the end.
-                    if end.strip_suffix(&[0]) == Some(entry.key) {
+                    if part.end.key().and_then(|end| end.strip_suffix(&[0])) == Some(entry.key) {
                         break;
                     }
                 }
             }
-            Ok(found == range.keys)
+            Ok(found == scanned.keys)
         });
         match compared {
             Some(holds) => Ok(holds?),
@@ -128,7 +126,7 @@ mod tests {
     use crate::service::{Ack, Operation, Precondition, RoleChecks, deadline};
 
     fn range(start: &str, end: &str, lsn: Lsn, keys: u64) -> ScannedRange {
-        ScannedRange { start: start.into(), end: end.into(), lsn, keys }
+        ScannedRange { range: KeyRange::decode(start.into(), end.into()), lsn, keys }
     }
 
     fn commit(ranges: &[ScannedRange], id: WriteId) -> Write {
@@ -158,10 +156,11 @@ mod tests {
             (false, vec![put("k/9")]),
             (false, vec![Operation::Delete(b"k/2")]),
             (false, vec![Operation::Delete(b"k/1"), put("k/0")]),
-            (false, vec![Operation::DeleteRange(b"j", b"k/2")]),
+            (false, vec![Operation::DeleteRange(KeyRange::between(b"j", b"k/2"))]),
             (false, vec![Operation::Put(b"k/2", b"v", Some(Duration::ZERO))]),
         ] {
-            let lsn = written(&node, [Operation::DeleteRange(b"j", b"m"), put("k/1"), put("k/2")]).await;
+            let lsn =
+                written(&node, [Operation::DeleteRange(KeyRange::between(b"j", b"m")), put("k/1"), put("k/2")]).await;
             for change in &changes {
                 written(&node, [*change]).await;
             }

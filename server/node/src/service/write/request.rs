@@ -6,7 +6,7 @@ use std::time::Duration;
 use mainstay_engine::batch::{Batch, Condition, Expect, Keyspace};
 use mainstay_engine::store::WriteId;
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Error, Lsn, expiry};
+use mainstay_engine::{CommitTs, Error, KeyRange, Lsn, expiry};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -93,21 +93,35 @@ pub enum Operation<'a> {
     Increment(&'a [u8], i64),
     /// Deletes a key.
     Delete(&'a [u8]),
-    /// Deletes all keys from the first one up to, but not including, the second one.
-    DeleteRange(&'a [u8], &'a [u8]),
+    /// Deletes all keys of a range.
+    DeleteRange(KeyRange<&'a [u8]>),
 }
 
 impl<'a> Operation<'a> {
-    /// Returns its keys, and its size in bytes.
+    /// Returns the keys that the operation changes.
     #[inline]
     #[must_use]
-    pub const fn target(self) -> (OperationKeys<'a>, usize) {
+    pub const fn keys(self) -> OperationKeys<'a> {
+        match self {
+            Self::Put(key, ..)
+            | Self::PutLeased(key, ..)
+            | Self::Rewrite { key, .. }
+            | Self::Increment(key, _)
+            | Self::Delete(key) => OperationKeys::Key(key),
+            Self::DeleteRange(range) => OperationKeys::Range(range),
+        }
+    }
+
+    /// Returns the size of its keys and its value, in bytes.
+    #[inline]
+    #[must_use]
+    pub fn bytes(self) -> usize {
         match self {
             Self::Put(key, value, _) | Self::PutLeased(key, value, _) | Self::Rewrite { key, value, .. } => {
-                (OperationKeys::Key(key), key.len() + value.len())
+                key.len() + value.len()
             }
-            Self::Increment(key, _) | Self::Delete(key) => (OperationKeys::Key(key), key.len()),
-            Self::DeleteRange(start, end) => (OperationKeys::Range(start, end), start.len() + end.len()),
+            Self::Increment(key, _) | Self::Delete(key) => key.len(),
+            Self::DeleteRange(range) => range.start.len() + range.end.key().map_or(0, <[u8]>::len),
         }
     }
 }
@@ -187,8 +201,8 @@ impl Write {
                     Expect::Version(lsn) => write.note(b'v', key, &lsn.0.to_le_bytes()),
                     Expect::Value(value) => write.note(b'=', key, value),
                 },
-                Precondition::Range(ScannedRange { start, end, lsn, keys }) => {
-                    write.note(b's', start, end);
+                Precondition::Range(ScannedRange { range, lsn, keys }) => {
+                    write.note(b's', &range.start, range.end.encoded());
                     write.note(b'n', &lsn.0.to_le_bytes(), &keys.to_le_bytes());
                 }
             }
@@ -298,7 +312,7 @@ impl Write {
             Operation::PutLeased(key, value, _) | Operation::Rewrite { key, value, .. } => self.note(b'l', key, value),
             Operation::Increment(key, by) => self.note(b'i', key, &by.to_le_bytes()),
             Operation::Delete(key) => self.note(b'd', key, b""),
-            Operation::DeleteRange(start, end) => self.note(b'r', start, end),
+            Operation::DeleteRange(range) => self.note(b'r', range.start, range.end.encoded()),
         }
         self.only_deletes &= matches!(op, Operation::Delete(_) | Operation::DeleteRange(..));
         let after = |ttl: Duration| CommitTs(now.0.saturating_add(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX)));
@@ -327,9 +341,9 @@ impl Write {
                 Ok(())
             }
             Operation::Delete(key) => self.batch.delete(key).map(drop),
-            Operation::DeleteRange(start, end) => {
+            Operation::DeleteRange(range) => {
                 self.range_deleter.get_or_insert_with(|| "a client".to_owned());
-                self.batch.delete_range(start, end).map(drop)
+                self.batch.delete_range_in(Keyspace::USER, range).map(drop)
             }
         };
         added.map_err(|e| Failure::limit_exceeded(e.to_string()))

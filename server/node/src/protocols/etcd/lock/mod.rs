@@ -4,7 +4,7 @@ mod queue;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt, future, stream};
-use mainstay_engine::Lsn;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::request_op::Request as Operation;
 use mainstay_proto::etcd::v3electionpb::election_server::Election;
 use mainstay_proto::etcd::v3electionpb::{
@@ -22,7 +22,6 @@ use super::guard::caller;
 use super::keys::revision;
 use super::txn::unconditional;
 use crate::access::Caller;
-use crate::service::watch::KeyRange;
 
 type Answer<T> = Result<Response<T>, Status>;
 

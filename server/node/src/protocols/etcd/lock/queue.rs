@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
-use mainstay_engine::Lsn;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::compare::{CompareTarget, TargetUnion};
 use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcd::request_op::Request;
@@ -20,8 +20,7 @@ use crate::access::{Action, Caller, KeyScope};
 use crate::protocols::etcd::EtcdApi;
 use crate::protocols::etcd::error::{Error, status};
 use crate::protocols::etcd::txn::unconditional;
-use crate::service::watch::KeyRange;
-use crate::service::{Failure, prefix_end};
+use crate::service::Failure;
 
 /// Time to live of the lease that a client without one gets, as in etcd. Nothing keeps it alive.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
@@ -30,7 +29,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(60);
 pub(super) fn first(name: &[u8]) -> RangeRequest {
     let prefix = [name, b"/"].concat();
     RangeRequest {
-        range_end: prefix_end(&prefix).into(),
+        range_end: KeyRange::prefix(&prefix).end.into_encoded().into(),
         key: prefix.into(),
         limit: 1,
         sort_order: SortOrder::Ascend.into(),

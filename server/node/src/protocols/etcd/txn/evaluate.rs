@@ -6,10 +6,10 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
+use mainstay_engine::Lsn;
 use mainstay_engine::batch::{Batch, Keyspace, Op};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
-use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use mainstay_proto::etcd::request_op::Request;
 use mainstay_proto::etcd::response_op::Response;
@@ -145,8 +145,8 @@ impl<'a> Evaluation<'a> {
             KeySpan::One(key) => {
                 view.get_with(Keyspace::USER, key, |lsn, envelope| visit(key, lsn, envelope))?.transpose()?;
             }
-            KeySpan::Between(start, end) => {
-                let mut scan = view.scan(Keyspace::USER, KeyRange::decode(start, end), false);
+            KeySpan::Between(range) => {
+                let mut scan = view.scan(Keyspace::USER, range, false);
                 while let Some(found) = scan.next_entry()?
                     && visit(found.key, found.lsn, found.envelope)?
                 {
@@ -265,14 +265,14 @@ impl<'a> Evaluation<'a> {
                 response.prev_kvs.push(self.previous(key, lsn, envelope)?);
             }
             match span {
-                KeySpan::Between(start, end) if bytes > SINGLE_DELETES_BYTES => range = Some((start, end)),
+                KeySpan::Between(whole) if bytes > SINGLE_DELETES_BYTES => range = Some(whole),
                 _ => singles.push((key.to_vec(), decode(lsn, envelope)?.0.lease.cast_unsigned())),
             }
             bytes += cost(key, envelope);
             Ok(range.is_none() || needs_all)
         })?;
-        if let Some((start, end)) = range {
-            self.batch.delete_range(start, end)?;
+        if let Some(range) = range {
+            self.batch.delete_range_in(Keyspace::USER, range)?;
             self.is_incomplete |= !needs_all;
         } else {
             for (key, lease) in singles {

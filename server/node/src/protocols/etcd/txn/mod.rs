@@ -96,7 +96,7 @@ impl EtcdApi {
                 }
                 (Some(Request::RequestDeleteRange(delete)), _) => match KeySpan::new(&delete.key, &delete.range_end) {
                     KeySpan::One(key) => traffic.write(origin, Operation::Delete(key)),
-                    KeySpan::Between(start, end) => traffic.write(origin, Operation::DeleteRange(start, end)),
+                    KeySpan::Between(range) => traffic.write(origin, Operation::DeleteRange(range)),
                     KeySpan::Nothing => {}
                 },
                 (Some(Request::RequestRange(range)), Some(Response::ResponseRange(found))) => {
@@ -173,8 +173,8 @@ impl EtcdApi {
         trace: &RequestTrace,
     ) -> Result<TxnResponse, Error> {
         let (view, _) = self.service().view(ReadOptions::default()).await?;
-        if let Some((start, end)) = KeySpan::around(&used.reads) {
-            check_range_not_torn(&view, ReadOptions::default(), start, &end)?;
+        if let Some(range) = KeySpan::around(&used.reads) {
+            check_range_not_torn(&view, ReadOptions::default(), range.borrowed())?;
         }
         let header = self.header(view.lsn());
         let answer = if self.service().answers().are_too_many() { ReplyBudget::SMALL } else { SMALL_BYTES };

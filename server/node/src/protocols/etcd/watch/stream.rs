@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use mainstay_engine::Lsn;
+use mainstay_engine::{KeyRange, Lsn};
 use mainstay_proto::etcd::watch_create_request::FilterType;
 use mainstay_proto::etcd::watch_request::RequestUnion;
 use mainstay_proto::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -23,7 +23,7 @@ use crate::metrics::RequestKind;
 use crate::protocols::etcd::EtcdApi;
 use crate::protocols::etcd::error::Error;
 use crate::protocols::etcd::keys::{KeySpan, revision};
-use crate::service::watch::{ChangeOperation, ChangePage, EffectFilter, KeyRange, Watcher};
+use crate::service::watch::{ChangeOperation, ChangePage, EffectFilter, Watcher};
 use crate::service::{Code, Failure};
 
 /// The ID in a response that belongs to no single watch.
@@ -76,11 +76,11 @@ impl Watch {
         }
     }
 
-    fn range(&self) -> Option<KeyRange> {
+    fn range(&self) -> Option<KeyRange<Bytes>> {
         match KeySpan::new(&self.key, &self.range_end) {
-            KeySpan::One(key) => Some(KeyRange::key(key)),
-            KeySpan::Between(_, end) => {
-                Some(KeyRange { start: self.key.clone(), end: self.range_end.slice(..end.len()) })
+            KeySpan::One(key) => Some(KeyRange::only(key).map(Bytes::from)),
+            KeySpan::Between(range) => {
+                Some(KeyRange { start: self.key.clone(), end: range.end.map(|_| self.range_end.clone()) })
             }
             KeySpan::Nothing => None,
         }
