@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::users::has_users;
 use super::{AccessGate, Action};
-use crate::service::{Code, Failure, RetryClass};
+use crate::service::{AppliedView, Code, Failure, RetryClass};
 
 /// Minimum time between two searches for users. They can arrive with any record.
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -48,14 +48,14 @@ impl AccessGate {
     pub async fn follow_users(&self) {
         let Some(UserPresence(presence)) = &self.0.presence else { return };
         let mut next = Lsn::ZERO;
-        while let Some((view, searched)) = self.0.accounts.service().applied_view(next).await {
+        while let Some(AppliedView { view, applied }) = self.0.accounts.service().applied_view(next).await {
             // A failed read does not take back what is known.
             if let Ok(found) = blocking(move || has_users(&view)).await {
                 let before = presence.send_replace(if found { Users::Present } else { Users::Absent });
                 if found && before != Users::Present {
                     tracing::error!("{}", closed().message);
                 }
-                next = searched.next();
+                next = applied.next();
             }
             sleep(INTERVAL).await;
         }

@@ -211,7 +211,7 @@ impl AccountManager {
     /// # Errors
     /// This node is not the primary, or reading failed.
     pub async fn users(&self) -> Result<UserTable, Failure> {
-        let (view, _) = self.service.system_view(ReadOptions::default()).await?;
+        let view = self.service.system_view(ReadOptions::default()).await?.view;
         UserTable::read(&view, self.service.timeline()?.0)
     }
 

@@ -19,7 +19,7 @@ use crate::service::stamps::encoding::PRE_LINK_TIME;
 use crate::service::stamps::item::OriginId;
 use crate::service::stamps::{just_restored, still_joining};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, RoleChecks};
+use crate::service::{Abort, AdmissionRequest, Code, Failure, ReadOptions, ReadView, RetryClass, RoleChecks};
 
 /// The first format of a cluster in which all members understand links.
 const FORMAT: u32 = 2;
@@ -46,6 +46,13 @@ pub struct JoinPlan {
     pub link_id: u64,
     group: u64,
     replace: bool,
+}
+
+/// The committed data and links of a primary.
+pub(super) struct CurrentLinks {
+    pub view: View,
+    pub epoch: Epoch,
+    pub known: StoredLinks,
 }
 
 pub(super) fn new_origin(store: &Store) -> OriginId {
@@ -192,15 +199,15 @@ fn find<'a>(known: &'a StoredLinks, name: &str) -> Result<&'a Link, Failure> {
 
 impl LinkManager {
     /// Returns the committed data and links of a primary, also while the cluster is joining.
-    pub(super) async fn current_links(&self) -> Result<(View, Epoch, StoredLinks), Failure> {
-        let (view, epoch) = self.service.system_view(ReadOptions::default()).await?;
+    pub(super) async fn current_links(&self) -> Result<CurrentLinks, Failure> {
+        let ReadView { view, epoch } = self.service.system_view(ReadOptions::default()).await?;
         let read = view.clone();
         let known = blocking(move || StoredLinks::read(&read)).await?;
         let identity = self.driver.require_store()?.identity();
         if known.state.as_ref().is_some_and(|state| stored::is_restored(state, identity)) {
             return Err(just_restored());
         }
-        Ok((view, epoch, known))
+        Ok(CurrentLinks { view, epoch, known })
     }
 
     /// [`Self::store_state`] for an operator. The record says what this cluster has written, so the origin must be trusted.
@@ -242,7 +249,7 @@ impl LinkManager {
     /// # Errors
     /// An argument is invalid, this node is not the primary, or some members cannot handle links.
     pub async fn link_contact(&self, name: &str, addresses: Vec<String>, ca: Vec<u8>) -> Result<LinkContact, Failure> {
-        let (_, _, known) = self.current_links().await?;
+        let known = self.current_links().await?.known;
         if self.driver.cluster().configuration.as_ref().is_none_or(|c| c.format < FORMAT) {
             let text =
                 format!("links need format {FORMAT}; upgrade all nodes of the cluster, and wait until they are up");
@@ -304,7 +311,7 @@ impl LinkManager {
             check_other(known, &state.cluster.clone().unwrap_or_default(), request.contact.as_ref())?;
             Ok::<_, Failure>(state)
         };
-        let (view, _, known) = self.current_links().await?;
+        let CurrentLinks { view, known, .. } = self.current_links().await?;
         let before = check(&view, &known)?;
         let insecure = check_invitation(&view, self.service.now(), &request.secret)?;
         if let Some(why) = exposure.filter(|_| !insecure) {
@@ -346,7 +353,7 @@ impl LinkManager {
         own: &LinkContact,
         inviter: Option<&LinkContact>,
     ) -> Result<LinkedCluster, Failure> {
-        let (_, _, known) = self.current_links().await?;
+        let known = self.current_links().await?.known;
         check_other(&known, &own.cluster.clone().unwrap_or_default(), inviter)
     }
 
@@ -361,7 +368,7 @@ impl LinkManager {
         group: &AcceptResponse,
         replace: bool,
     ) -> Result<JoinPlan, Failure> {
-        let (view, _, known) = self.current_links().await?;
+        let CurrentLinks { view, known, .. } = self.current_links().await?;
         let mut cluster = own.cluster.clone().unwrap_or_default();
         let has_others = known.links.iter().any(|link| link.cluster().cluster_id != inviter.cluster_id);
         let is_known_there = group.linked.iter().any(|c| c.cluster_id == cluster.cluster_id);
@@ -427,7 +434,7 @@ impl LinkManager {
     /// There is no such link, or the errors of a write.
     pub async fn remove_link(&self, name: &str) -> Result<(), Failure> {
         let store = self.driver.require_store()?;
-        let id = find(&self.current_links().await?.2, name)?.id;
+        let id = find(&self.current_links().await?.known, name)?.id;
         self.change_links(|_, batch, known| {
             find(&known, name).map_err(Abort::Refused)?.delete(batch)?;
             let mut state = known.state.unwrap_or_default();
@@ -449,8 +456,11 @@ impl LinkManager {
     /// # Errors
     /// There is no such link, or this node is not the primary.
     pub async fn compare_link(&self, name: &str) -> Result<(), Failure> {
-        let id = find(&self.current_links().await?.2, name)?.id;
-        self.progress(id, |live| (live.wants_comparison, live.comparison) = (true, Some(LinkComparison::default())));
+        let id = find(&self.current_links().await?.known, name)?.id;
+        self.progress(id, |live| {
+            live.wants_comparison = true;
+            live.comparison = Some(LinkComparison::default());
+        });
         Ok(())
     }
 }

@@ -31,6 +31,13 @@ pub(super) struct PendingPage {
     view: View,
 }
 
+/// The answer to a comparison request.
+pub(super) struct PageAnswer {
+    pub page: LinkPage,
+    /// All items of the groups whose digests differ, up to the end of the page.
+    pub items: Vec<LinkItem>,
+}
+
 #[derive(Default)]
 struct Digest {
     keys: u32,
@@ -42,8 +49,8 @@ impl Digest {
     fn add(&mut self, key: &[u8], item: &Item) {
         self.buffer.clear();
         self.buffer.extend(self.hash.to_le_bytes());
-        self.buffer.extend(item.stamp.0.to_le_bytes());
-        self.buffer.extend(item.stamp.1.to_le_bytes());
+        self.buffer.extend(item.stamp.time.to_le_bytes());
+        self.buffer.extend(item.stamp.origin.to_le_bytes());
         self.buffer.push(u8::from(item.value.is_some()));
         for (origin, part) in &item.parts {
             self.buffer.extend(origin.to_le_bytes());
@@ -87,7 +94,7 @@ pub(super) fn request_page(items: &ItemReader, view: View, start: Bytes) -> Resu
 }
 
 /// Answers a comparison request with the items of the groups whose digests differ.
-pub(super) fn answer(items: &ItemReader, view: &View, request: &KeyDigests) -> Result<(LinkPage, Vec<LinkItem>)> {
+pub(super) fn answer(items: &ItemReader, view: &View, request: &KeyDigests) -> Result<PageAnswer> {
     let mut page = LinkPage { end: request.start.clone(), differing: Vec::new() };
     let mut found = Vec::new();
     let mut total = 0;
@@ -108,13 +115,13 @@ pub(super) fn answer(items: &ItemReader, view: &View, request: &KeyDigests) -> R
             let (key, local) = next?;
             if total >= ANSWER_BYTES || found.len() >= ANSWER_ITEMS {
                 page.end = key;
-                return Ok((page, found));
+                return Ok(PageAnswer { page, items: found });
             }
             total += bytes(&key, &local.item);
             found.push(to_message(key, Some(local.item)));
         }
     }
-    Ok((page, found))
+    Ok(PageAnswer { page, items: found })
 }
 
 impl PendingPage {

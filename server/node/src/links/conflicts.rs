@@ -13,13 +13,14 @@ use mainstay_engine::limits::KEY_BYTES_MAX;
 use mainstay_engine::store::{Newest, Store, WriteId};
 use mainstay_engine::tree::{Entry, Scan, View};
 use mainstay_engine::value::Value;
-use mainstay_engine::{CommitTs, Error, KeyRange, Lsn};
-use mainstay_proto::v1::{Conflict, LinkEntry, LinkState, ListConflictsResponse, StoredConflict};
+use mainstay_engine::{CommitTs, Error, KeyRange};
+use mainstay_proto::v1::{Conflict, LinkEntry, LinkState, ListConflictsResponse, StoredConflict, TakeConflictResponse};
 use mainstay_tasks::blocking;
 use prost::Message;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::LinkManager;
+use super::admin::CurrentLinks;
 use crate::service::stamps::encoding::{self, Item, ItemReader};
 use crate::service::stamps::item::{CounterPart, OriginId, Stamp};
 use crate::service::system_keys::SystemKey;
@@ -75,8 +76,8 @@ impl<'a> ConflictAdditions<'a> {
     /// Returns an entry. Its data is empty unless it is a sum, because other entries never change.
     fn get(&self, entry: &[u8]) -> Result<Option<ListedConflict>, Error> {
         let read = |_, envelope: &[u8]| {
-            let (_, conflict, data) = decode(entry, envelope)?;
-            let data = if conflict.is_increment { Bytes::copy_from_slice(data) } else { Bytes::new() };
+            let DecodedEntry { conflict, lost, .. } = decode(entry, envelope)?;
+            let data = if conflict.is_increment { Bytes::copy_from_slice(lost) } else { Bytes::new() };
             Ok(ListedConflict { conflict, data, expiry: Value::decode(envelope)?.expiry })
         };
         match self.entries.get(entry) {
@@ -118,18 +119,21 @@ impl<'a> ConflictAdditions<'a> {
         let value = loser.value.iter().filter(|_| !loser.has_ended(now));
         let value = value.map(|value| (loser.stamp, value.data.clone(), value.fields.clone(), 0));
         let parts = loser.parts.iter();
-        let parts = parts.map(|(origin, p)| (Stamp(p.first, *origin), p.sum.to_string().into(), Bytes::new(), p.last));
+        let parts = parts.map(|(origin, p)| {
+            (Stamp { time: p.first, origin: *origin }, p.sum.to_string().into(), Bytes::new(), p.last)
+        });
         let (start, rest) = key.split_at(key.len().min(KEY_BYTES_MAX - KEY_PREFIX));
         for (stamp, data, fields, last_increment) in value.chain(parts) {
             let is_increment = last_increment > 0;
             let entry =
-                [&[KIND][..], &stamp.0.to_be_bytes(), &stamp.1.to_be_bytes(), &[is_increment.into()], start].concat();
+                [&[KIND][..], &stamp.time.to_be_bytes(), &stamp.origin.to_be_bytes(), &[is_increment.into()], start]
+                    .concat();
             let conflict = StoredConflict {
                 found_us: now,
                 key_rest: Bytes::copy_from_slice(rest),
                 is_increment,
-                lost_from: name(stamp.1),
-                winner_from: winner.map(|winner| name(winner.stamp.1)).unwrap_or_default(),
+                lost_from: name(stamp.origin),
+                winner_from: winner.map(|winner| name(winner.stamp.origin)).unwrap_or_default(),
                 winner: winner
                     .filter(|w| !w.is_tombstone())
                     .map(|w| start_of(&encoding::visible_value(w), WINNER_BYTES)),
@@ -205,7 +209,7 @@ pub(super) fn known_part(store: &Store, items: &ItemReader, own: &LinkState, ent
         let earlier = items.get(&store.view_at(later.lsn.prev()).ok()?.with_expired(), key).ok()??;
         let part = |item: &Item| item.parts.get(&origin).copied().filter(|part| part.first == first);
         if let Some(part) = part(&earlier.item).filter(|_| part(&later.item).is_none()) {
-            let writer = later.item.stamp.1;
+            let writer = later.item.stamp.origin;
             return (writer == own.origin || own.earlier_origins.contains(&writer)).then_some(part);
         }
         later = earlier;
@@ -221,33 +225,49 @@ fn scan(view: &View, from: &[u8]) -> Scan {
     view.scan(Keyspace::SYSTEM, KeyRange::between(from.max(&[KIND]), &[KIND + 1]), false)
 }
 
-/// Returns the entries from a key on, and the key at which the next page starts.
-pub(super) fn page(view: &View, from: &[u8]) -> Result<(Vec<LinkEntry>, Option<Vec<u8>>), Error> {
+/// A part of the list of conflicts.
+pub(super) struct ConflictPage {
+    pub entries: Vec<LinkEntry>,
+    /// The key at which the next page starts, unless this is the last one.
+    pub next: Option<Vec<u8>>,
+}
+
+/// Returns the entries from a key on.
+pub(super) fn page(view: &View, from: &[u8]) -> Result<ConflictPage, Error> {
     let mut entries = Vec::new();
     let mut bytes = 0;
     if from >= &[KIND + 1][..] {
-        return Ok((entries, None));
+        return Ok(ConflictPage { entries, next: None });
     }
     for entry in scan(view, from) {
         let Entry { key, envelope, .. } = entry?;
         if bytes >= PAGE_BYTES || entries.len() >= PAGE_ENTRIES {
-            return Ok((entries, Some(key)));
+            return Ok(ConflictPage { entries, next: Some(key) });
         }
         bytes += key.len() + envelope.len();
         entries.push(LinkEntry { key: key.into(), envelope: envelope.into() });
     }
-    Ok((entries, None))
+    Ok(ConflictPage { entries, next: None })
 }
 
 fn id_of(entry: &[u8]) -> String {
     format!("{:016x}", xxh3_64(entry))
 }
 
-/// Returns the user's key of an entry, the conflict, and the value that lost.
-fn decode<'a>(entry: &[u8], envelope: &'a [u8]) -> Result<(Vec<u8>, StoredConflict, &'a [u8]), Error> {
+/// An entry of the list.
+struct DecodedEntry<'a> {
+    /// The user's key.
+    key: Vec<u8>,
+    conflict: StoredConflict,
+    /// The value or the sum that lost.
+    lost: &'a [u8],
+}
+
+fn decode<'a>(entry: &[u8], envelope: &'a [u8]) -> Result<DecodedEntry<'a>, Error> {
     let value = Value::decode(envelope)?;
     let conflict = StoredConflict::decode(value.metadata).map_err(|_| malformed())?;
-    Ok(([entry.get(KEY_PREFIX..).unwrap_or_default(), &conflict.key_rest].concat(), conflict, value.data))
+    let key = [entry.get(KEY_PREFIX..).unwrap_or_default(), &conflict.key_rest].concat();
+    Ok(DecodedEntry { key, conflict, lost: value.data })
 }
 
 fn find(view: &View, id: &str) -> Result<Entry, Failure> {
@@ -278,13 +298,13 @@ impl LinkManager {
     /// # Errors
     /// This node is not the primary, or reading failed.
     pub async fn list_conflicts(&self, prefix: Bytes, from: Bytes) -> Result<ListConflictsResponse, Failure> {
-        let (view, ..) = self.current_links().await?;
+        let view = self.current_links().await?.view;
         let now = self.service.now();
         blocking(move || {
-            let (entries, next) = page(&view, &from)?;
+            let ConflictPage { entries, next } = page(&view, &from)?;
             let mut conflicts = Vec::new();
             for entry in entries {
-                let (key, c, lost) = decode(&entry.key, &entry.envelope)?;
+                let DecodedEntry { key, conflict: c, lost } = decode(&entry.key, &entry.envelope)?;
                 if key.starts_with(&prefix) && c.expiry_us.is_none_or(|expiry| expiry > now.0) {
                     let sum = lost_sum(&c, lost).map(|sum| sum.to_string());
                     let lost = sum.as_ref().map_or(lost, |sum| sum.as_bytes());
@@ -312,17 +332,17 @@ impl LinkManager {
     /// # Errors
     /// There is no such conflict, the errors of a write, or `force` is false and the key has changed since or
     /// the lost sum is unknown.
-    pub async fn take_conflict(&self, id: &str, force: bool) -> Result<(Vec<u8>, Lsn), Failure> {
+    pub async fn take_conflict(&self, id: &str, force: bool) -> Result<TakeConflictResponse, Failure> {
         if !(ID_DIGITS_MIN..=16).contains(&id.len()) || !id.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(Failure::bad(format!("the ID of a conflict has {ID_DIGITS_MIN} to 16 hexadecimal digits")));
         }
-        let (view, _, known) = self.current_links().await?;
+        let CurrentLinks { view, known, .. } = self.current_links().await?;
         let items = ItemReader::without_old_leases(known.state.map_or(0, |state| state.old_origin));
         let id = id.to_ascii_lowercase();
         let now = self.service.now();
         let (key, write) = blocking(move || {
             let entry = find(&view, &id)?;
-            let (key, conflict, lost) = decode(&entry.key, &entry.envelope)?;
+            let DecodedEntry { key, conflict, lost } = decode(&entry.key, &entry.envelope)?;
             let is_visible =
                 |local: &encoding::LocalItem| local.etcd.is_some() && local.item.expiry.is_none_or(|e| e > now.0);
             let local = items.get(&view.with_expired(), &key)?.filter(is_visible);
@@ -342,7 +362,8 @@ impl LinkManager {
             }
             let expect = local.map_or(Expect::Absent, |local| Expect::Version(local.lsn));
             let unchanged = (!force).then(|| Condition { keyspace: Keyspace::USER, key: key.clone(), expect });
-            let mut write = Write::new(Vec::from_iter(unchanged.map(Precondition::Key)), Ack::Committed, deadline(None), WriteId::default());
+            let conditions = Vec::from_iter(unchanged.map(Precondition::Key));
+            let mut write = Write::new(conditions, Ack::Committed, deadline(None), WriteId::default());
             let ttl = conflict.expiry_us.map(|expiry| Duration::from_micros(expiry.saturating_sub(now.0)));
             let operation = match lost_sum(&conflict, lost) {
                 Some(by) => Operation::Increment(&key, by),
@@ -362,6 +383,6 @@ impl LinkManager {
             }
             _ => failure,
         })?;
-        Ok((key, written.position.lsn))
+        Ok(TakeConflictResponse { key: key.into(), lsn: written.position.lsn.0 })
     }
 }

@@ -83,7 +83,7 @@ fn resolve<V: Payload>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyState<'_, V
         for (origin, part) in item.iter().flat_map(|item| &item.parts) {
             let is_kept =
                 merged.iter().chain(&losers).any(|i| i.parts.get(origin).is_some_and(|p| p.first == part.first));
-            if !is_kept && !other_seen.covers(Stamp(part.last, *origin)) {
+            if !is_kept && !other_seen.covers(Stamp { time: part.last, origin: *origin }) {
                 losers.push(StampedItem { parts: BTreeMap::from([(*origin, *part)]), ..StampedItem::default() });
             }
         }
@@ -101,18 +101,26 @@ fn resolve<V: Payload>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyState<'_, V
     MergeResult { item: merged, losers, is_disputed }
 }
 
+/// What decides whether one linked cluster still needs a tombstone.
+#[derive(Debug)]
+pub(super) struct LinkKnowledge {
+    /// The link has compared the keys before this bound.
+    pub compared: KeyBound,
+    /// The writes that the other cluster has seen.
+    pub seen: RangeVectors,
+}
+
 /// Whether a linked cluster may still need a tombstone. Otherwise an older write that is on its way would bring the key back.
-/// `links` has, for each link, the keys that it has compared and what the other cluster has seen.
-pub(super) fn is_tombstone_needed(links: &[(KeyBound, RangeVectors)], key: &[u8], stamp: Stamp) -> bool {
-    !links.iter().all(|(compared, seen)| compared.is_after(key) && seen.of(key).covers(stamp))
+pub(super) fn is_tombstone_needed(links: &[LinkKnowledge], key: &[u8], stamp: Stamp) -> bool {
+    !links.iter().all(|link| link.compared.is_after(key) && link.seen.of(key).covers(stamp))
 }
 
 /// Returns what removing a tombstone adds to the removed ones. It counts only for the keys of which this and all linked clusters
 /// have seen its stamp. Otherwise a cluster that is still comparing would seem to have missed a delete.
-pub(super) fn removal(own: &RangeVectors, links: &[(KeyBound, RangeVectors)], stamp: Stamp) -> RangeVectors {
-    let end = links.iter().map(|(_, seen)| seen.end_of(stamp)).fold(own.end_of(stamp), KeyBound::min);
+pub(super) fn removal(own: &RangeVectors, links: &[LinkKnowledge], stamp: Stamp) -> RangeVectors {
+    let end = links.iter().map(|link| link.seen.end_of(stamp)).fold(own.end_of(stamp), KeyBound::min);
     let mut removed = RangeVectors::default();
-    removed.extend(&end, &RangeVectors::all_keys(stamp.1, stamp.0));
+    removed.extend(&end, &RangeVectors::all_keys(stamp.origin, stamp.time));
     removed
 }
 
@@ -130,8 +138,11 @@ mod tests {
     /// The simulation does not have this case, because its clusters join without data.
     #[test]
     fn a_joining_cluster_takes_the_state_of_its_group_without_a_conflict() {
-        let item =
-            |time, value: i64| StampedItem { stamp: Stamp(time, 1), value: Some(value), ..StampedItem::default() };
+        let item = |time, value: i64| StampedItem {
+            stamp: Stamp { time, origin: 1 },
+            value: Some(value),
+            ..StampedItem::default()
+        };
         let newer = item(9, 9);
         let older = item(5, 5);
         let seen = VersionVector::default();
@@ -147,14 +158,19 @@ mod tests {
 
     #[test]
     fn an_increment_becomes_a_put_before_a_number_has_too_many_parts() {
-        let add = |item: StampedItem<i64>, origin| item.incremented(0, Stamp(1, origin), 1);
+        let add = |item: StampedItem<i64>, origin| item.incremented(0, Stamp { time: 1, origin }, 1);
         let full = (1..=32).try_fold(StampedItem::default(), add).unwrap();
         assert!(add(full.clone(), 32).is_some() && add(full, 33).is_none());
     }
 
     #[test]
     fn a_value_replaces_the_tombstone_of_its_own_expiry_until_its_time_has_come() {
-        let value = StampedItem { stamp: Stamp(5, 1), value: Some(5i64), expiry: Some(20), ..StampedItem::default() };
+        let value = StampedItem {
+            stamp: Stamp { time: 5, origin: 1 },
+            value: Some(5i64),
+            expiry: Some(20),
+            ..StampedItem::default()
+        };
         let tombstone = StampedItem { stamp: value.stamp, ..StampedItem::default() };
         let seen = VersionVector([(1, 5)].into());
         let [expired, live] =

@@ -60,7 +60,7 @@ pub(super) fn merge<V: Clone>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyStat
         loser = StampedItem::default();
     }
     // What was added before the number was set is lost with the old number.
-    (winner.parts, loser.parts) = parts.into_iter().partition(|(_, part)| part.first > winner.stamp.0);
+    (winner.parts, loser.parts) = parts.into_iter().partition(|(_, part)| part.first > winner.stamp.time);
 
     let lacks =
         |item: &StampedItem<V>, seen: &VersionVector| stamps(&winner).any(|s| seen.covers(s) && !explains(item, s));
@@ -87,25 +87,27 @@ fn without_gone<V: Clone>(
     if item.stamp != other.stamp && is_gone(item.stamp) {
         left = StampedItem { parts: left.parts, ..StampedItem::default() };
     }
-    left.parts.retain(|origin, part| other.parts.contains_key(origin) || !is_gone(Stamp(part.first, *origin)));
+    left.parts.retain(|origin, part| {
+        other.parts.contains_key(origin) || !is_gone(Stamp { time: part.first, origin: *origin })
+    });
     left
 }
 
 /// The stamps of the put or delete, and of the last increment of each part.
 fn stamps<V>(item: &StampedItem<V>) -> impl Iterator<Item = Stamp> {
-    let parts = item.parts.iter().map(|(origin, part)| Stamp(part.last, *origin));
+    let parts = item.parts.iter().map(|(origin, part)| Stamp { time: part.last, origin: *origin });
     parts.chain([item.stamp]).filter(|stamp| *stamp != Stamp::default())
 }
 
 /// Whether an item contains the write with this stamp, or a later put or delete.
 fn explains<V>(item: &StampedItem<V>, stamp: Stamp) -> bool {
-    item.stamp >= stamp || item.parts.get(&stamp.1).is_some_and(|part| part.last >= stamp.0)
+    item.stamp >= stamp || item.parts.get(&stamp.origin).is_some_and(|part| part.last >= stamp.time)
 }
 
 /// Returns the value and the parts of an item that `winner` neither contains nor has replaced.
 fn unexplained<V: Clone>(item: &StampedItem<V>, winner: &StampedItem<V>) -> StampedItem<V> {
     let mut rest = if explains(winner, item.stamp) { StampedItem::default() } else { item.clone() };
     rest.parts.clone_from(&item.parts);
-    rest.parts.retain(|origin, part| !explains(winner, Stamp(part.first, *origin)));
+    rest.parts.retain(|origin, part| !explains(winner, Stamp { time: part.first, origin: *origin }));
     rest
 }

@@ -12,7 +12,7 @@ pub(super) fn to_message(key: Bytes, item: Option<Item>) -> LinkItem {
     let Item { stamp, value, expiry, parts } = item.unwrap_or_default();
     let parts = parts.into_iter().map(|(origin, p)| LinkPart { origin, sum: p.sum, first: p.first, last: p.last });
     let (value, fields) = value.map_or((None, Bytes::new()), |content| (Some(content.data), content.fields));
-    let Stamp(time, origin) = stamp;
+    let Stamp { time, origin } = stamp;
     LinkItem { key, time, origin, value, fields, expiry_us: expiry, parts: parts.collect(), is_replaced: false }
 }
 
@@ -20,7 +20,7 @@ pub(super) fn from_message(message: LinkItem) -> Result<(Bytes, Option<Item>)> {
     // Another cluster must not set the fields that describe a write here.
     let fields = PortableMetadata::of(&message.fields)?.fields.into();
     let item = Item {
-        stamp: Stamp(message.time, message.origin),
+        stamp: Stamp { time: message.time, origin: message.origin },
         value: message.value.map(|data| PutContent { data, fields }),
         expiry: message.expiry_us,
         parts: message

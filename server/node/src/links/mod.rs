@@ -69,8 +69,8 @@ pub struct LinkManager {
 struct LinkProgress {
     /// How far this cluster has read. It can be ahead of the stored position, if nothing had to be written since.
     position: Option<LinkPosition>,
-    /// Since when this cluster has not been pulling, and why.
-    down: Option<(Instant, String)>,
+    /// Set while this cluster is not pulling.
+    down: Option<Outage>,
     caught_up: Option<Instant>,
     clock_difference_ms: Option<i64>,
     wants_comparison: bool,
@@ -80,6 +80,13 @@ struct LinkProgress {
     readers: readers::LinkReaders,
     /// The first record that may have replaced one which the other cluster has read, until that cluster has reported again.
     doubted_from: Option<Lsn>,
+}
+
+/// Since when a cluster has not been pulling, and why.
+#[derive(Clone, Debug)]
+struct Outage {
+    since: Instant,
+    why: String,
 }
 
 impl LinkProgress {

@@ -31,7 +31,7 @@ use super::stored::{self, STATE};
 use super::version_vectors::{NO_KEYS, RangeVectors};
 use super::{Link, LinkManager, StoredLinks, unstamped};
 use crate::service::stamps::CONFIRM_TIME;
-use crate::service::stamps::encoding::ItemReader;
+use crate::service::stamps::encoding::{ItemReader, LocalItem};
 use crate::service::stamps::item::{LinkTime, OriginId};
 use crate::service::system_keys::SystemKey;
 use crate::service::{Abort, Failure, RoleChecks};
@@ -45,7 +45,14 @@ const ORIGINS_MAX: usize = 128;
 
 /// Finds out that the cluster has been running since this node started. Then a failover to it needs no confirmation.
 #[derive(Debug, Default)]
-pub(super) struct UptimeTracker(Option<(Epoch, Instant)>);
+pub(super) struct UptimeTracker(Option<FollowedEpoch>);
+
+/// Since when this node has followed the primary of an epoch.
+#[derive(Clone, Copy, Debug)]
+struct FollowedEpoch {
+    epoch: Epoch,
+    since: Instant,
+}
 
 impl UptimeTracker {
     pub(super) fn poll(&mut self, links: &LinkManager) {
@@ -54,10 +61,10 @@ impl UptimeTracker {
             self.0 = None;
             return;
         }
-        let (_, since) =
-            *self.0.insert(self.0.filter(|(e, _)| *e == role.epoch).unwrap_or((role.epoch, Instant::now())));
+        self.0.take_if(|followed| followed.epoch != role.epoch);
+        let followed = self.0.get_or_insert_with(|| FollowedEpoch { epoch: role.epoch, since: Instant::now() });
         // By then, that primary has decided.
-        if since.elapsed() > CONFIRM_TIME * 2 {
+        if followed.since.elapsed() > CONFIRM_TIME * 2 {
             links.service.stamps().trust();
         }
     }
@@ -149,7 +156,7 @@ impl LinkManager {
     /// this one has forgotten, for example because its machines were rolled back together with their memory.
     pub(super) async fn leave_origins(&self, origins: &[OriginId]) -> Result<(), Failure> {
         let store = self.driver.require_store()?;
-        if self.current_links().await?.2.state.is_none_or(|state| !origins.contains(&state.origin)) {
+        if self.current_links().await?.known.state.is_none_or(|state| !origins.contains(&state.origin)) {
             return Ok(());
         }
         tracing::warn!("a linked cluster has read records that this one no longer has; it writes with a new origin");
@@ -237,8 +244,8 @@ fn last_own_time(store: &Store, state: &LinkState) -> Result<LinkTime, Error> {
     let view = store.view();
     let mut last = 0;
     for next in items.scan(&view, KeyRange::all()) {
-        let item = next?.1.item;
-        let own = (item.stamp.1 == state.origin).then_some(item.stamp.0);
+        let (_, LocalItem { item, .. }) = next?;
+        let own = (item.stamp.origin == state.origin).then_some(item.stamp.time);
         last = own.into_iter().chain(item.parts.get(&state.origin).map(|part| part.last)).fold(last, LinkTime::max);
     }
     Ok(last)

@@ -20,13 +20,14 @@ use mainstay_tasks::block_in_place;
 use prost::Message;
 use tokio::time::Instant;
 
+use super::admin::CurrentLinks;
 use super::compare::{self, PendingPage};
 use super::conflicts::{self, ConflictAdditions};
 use super::held::HeldChanges;
 use super::record::{LoserPlacement, PullStats, PulledChange, RecordBuilder, RecordContent};
 use super::stored::{self, STATE};
 use super::version_vectors::{CausalContext, NO_KEYS};
-use super::{Link, LinkManager, LinkProgress, VERSION, message};
+use super::{Link, LinkManager, LinkProgress, Outage, VERSION, message};
 use crate::service::stamps::encoding::ItemReader;
 use crate::service::{AdmissionRequest, Failure, RoleChecks, WriteSource, deadline};
 
@@ -58,13 +59,36 @@ pub struct Puller {
     check_from: Option<Bytes>,
     /// The log of the other cluster may lack deletes that this one needs, so the next call must begin with a comparison.
     has_missed_tombstones: bool,
-    /// The position in the last record, and when that was written.
-    stored: (u64, Instant),
+    stored: StoredPosition,
     /// Whether the other cluster waits to learn what this one has seen.
     must_acknowledge: bool,
-    /// For each message: the last record of the puller, the size of the message, and what to report after the commit.
-    uncommitted: VecDeque<(Lsn, usize, FollowReport)>,
+    uncommitted: VecDeque<UncommittedMessage>,
     appended: Lsn,
+}
+
+/// The position in the last record of a puller.
+#[derive(Debug)]
+struct StoredPosition {
+    /// An LSN in the log of the other cluster.
+    lsn: u64,
+    written: Instant,
+}
+
+/// A message that is merged, but whose records are not committed yet.
+#[derive(Clone, Copy, Debug)]
+struct UncommittedMessage {
+    /// The last record that the merge has written or depends on.
+    last: Lsn,
+    bytes: usize,
+    /// What to tell the other cluster after the commit.
+    report: FollowReport,
+}
+
+/// What a message contains for the merge.
+struct MessageChanges {
+    changes: Vec<PulledChange>,
+    /// The number of keys that its page of a comparison covers.
+    compared: u64,
 }
 
 impl LinkManager {
@@ -73,7 +97,7 @@ impl LinkManager {
     /// # Errors
     /// This node is not the primary, the link was removed, or reading failed.
     pub async fn puller(self: &Arc<Self>, id: u64) -> Result<Puller, Failure> {
-        let (view, epoch, known) = self.current_links().await?;
+        let CurrentLinks { view, epoch, known } = self.current_links().await?;
         let (own, link) = known.state.zip(known.links.into_iter().find(|l| l.id == id)).ok_or_else(removed)?;
         Ok(Puller {
             links: Arc::clone(self),
@@ -85,7 +109,7 @@ impl LinkManager {
             held: None,
             check_from: None,
             has_missed_tombstones: false,
-            stored: (link.position.lsn, Instant::now()),
+            stored: StoredPosition { lsn: link.position.lsn, written: Instant::now() },
             link,
             must_acknowledge: true,
             uncommitted: VecDeque::new(),
@@ -97,8 +121,9 @@ impl LinkManager {
     pub fn note_link_down(&self, id: u64, why: String) -> bool {
         self.progress(id, |live| {
             let before = live.down.take();
-            live.down = Some((before.as_ref().map_or_else(Instant::now, |(since, _)| *since), why));
-            before.is_none_or(|(_, why)| why.is_empty())
+            let since = before.as_ref().map_or_else(Instant::now, |outage| outage.since);
+            live.down = Some(Outage { since, why });
+            before.is_none_or(|outage| outage.why.is_empty())
         })
     }
 }
@@ -151,7 +176,7 @@ impl Puller {
         self.refresh()?;
         self.pending_page = None;
         // Reports about the last call may be about another timeline.
-        self.uncommitted.iter_mut().for_each(|(_, _, report)| *report = FollowReport::default());
+        self.uncommitted.iter_mut().for_each(|message| message.report = FollowReport::default());
         let position = self.position();
         let origins = position.state.iter().flat_map(|state| state.earlier_origins.iter().chain([&state.origin]));
         Ok(FollowStart {
@@ -195,7 +220,7 @@ impl Puller {
     /// Whether the puller can take another message.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        let bytes: usize = self.uncommitted.iter().map(|(_, bytes, _)| bytes).sum();
+        let bytes: usize = self.uncommitted.iter().map(|message| message.bytes).sum();
         self.uncommitted.len() < UNCOMMITTED_RECORDS && bytes < UNCOMMITTED_BYTES
     }
 
@@ -204,8 +229,10 @@ impl Puller {
     /// # Errors
     /// This node is no longer the primary.
     pub async fn committed(&mut self) -> Result<FollowReport, Failure> {
-        let Some(&(lsn, _, report)) = self.uncommitted.front() else { return std::future::pending().await };
-        let reached = self.store.applied().reached(lsn).await;
+        let Some(&UncommittedMessage { last, report, .. }) = self.uncommitted.front() else {
+            return std::future::pending().await;
+        };
+        let reached = self.store.applied().reached(last).await;
         // Another primary may have written a record with the same LSN.
         if reached.is_err() || self.store.log().last().epoch != self.epoch {
             return Err(Failure::epoch_ended());
@@ -237,7 +264,7 @@ impl Puller {
             return Ok(false);
         }
         self.note_metadata_changes(&mut message, &at);
-        let (changes, compared) = self.changes_of(&mut message, &mut at, &their_seen)?;
+        let MessageChanges { changes, compared } = self.changes_of(&mut message, &mut at, &their_seen)?;
         let is_quiet = changes.is_empty();
         let was_held = self.held.is_some();
         let effects = self.apply(&message, changes, &at, bytes).await?;
@@ -246,8 +273,10 @@ impl Puller {
             // The end of a check only counts when it is committed.
             self.store.applied().reached(self.appended).await.map_err(|_| Failure::epoch_ended())?;
         }
+        // During a comparison, this cluster does not have all writes up to the position, so it confirms none.
         let lsn = if at.compare_from.is_none() { at.lsn } else { 0 };
-        self.uncommitted.push_back((self.appended, bytes, FollowReport { lsn, stored_lsn: self.stored.0 }));
+        let report = FollowReport { lsn, stored_lsn: self.stored.lsn };
+        self.uncommitted.push_back(UncommittedMessage { last: self.appended, bytes, report });
         self.links.progress(self.link.id, |live| {
             live.down = None;
             live.pulled += effects.pulled;
@@ -329,22 +358,23 @@ impl Puller {
         }
         let origin = |at: &LinkPosition| at.state.as_ref().map(|state| state.origin);
         self.must_acknowledge |= origin(at) != origin(&self.link.position);
-        self.must_acknowledge |= message.had_writes || at.lsn.abs_diff(self.stored.0) >= IDLE_RECORDS;
+        self.must_acknowledge |= message.had_writes || at.lsn.abs_diff(self.stored.lsn) >= IDLE_RECORDS;
     }
 
-    /// Returns the changes to merge, and the number of compared keys. Moves `at` after the page.
+    /// Returns the changes to merge. Moves `at` after the page.
     fn changes_of(
         &mut self,
         message: &mut FollowResponse,
         at: &mut LinkPosition,
         seen: &Arc<CausalContext>,
-    ) -> Result<(Vec<PulledChange>, u64), Failure> {
+    ) -> Result<MessageChanges, Failure> {
         let change = |(key, item), is_replaced| PulledChange { key, item, is_replaced, seen: Arc::clone(seen) };
         let changes = std::mem::take(&mut message.items).into_iter().map(|item| {
             let is_replaced = item.is_replaced;
             message::from_message(item).map(|state| change(state, is_replaced))
         });
         let mut changes: Vec<PulledChange> = changes.collect::<Result<_, _>>()?;
+        // A merged stamp moves the link clock of this cluster forward for good, so an absurd one is refused.
         let latest = self.store.time().0.saturating_add(AHEAD_MAX_US);
         if changes.iter().any(|change| change.item.as_ref().is_some_and(|item| item.newest() > latest)) {
             return Err(Failure::bad("the clock of the other cluster is more than ten years ahead"));
@@ -353,7 +383,7 @@ impl Puller {
             // A comparison will find the other keys.
             let reached = stored::reached(at);
             changes.retain(|change| reached.is_after(&change.key));
-            return Ok((changes, 0));
+            return Ok(MessageChanges { changes, compared: 0 });
         };
         let pending = self
             .pending_page
@@ -368,7 +398,8 @@ impl Puller {
         } else if end == KeyBound::End {
             at.is_checked = keeps_removed(at);
         }
-        Ok((theirs.into_iter().map(|state| change(state, false)).collect(), compared))
+        let changes = theirs.into_iter().map(|state| change(state, false)).collect();
+        Ok(MessageChanges { changes, compared })
     }
 
     /// Whether the differences of a comparison that begins now can wait for its end.
@@ -391,7 +422,7 @@ impl Puller {
         at: &LinkPosition,
         mut bytes: usize,
     ) -> Result<PullStats, Failure> {
-        let is_due = self.must_acknowledge && self.stored.1.elapsed() >= ACKNOWLEDGE_INTERVAL;
+        let is_due = self.must_acknowledge && self.stored.written.elapsed() >= ACKNOWLEDGE_INTERVAL;
         let mut must_store = is_due || message.restart || message.page.is_some();
         // After a failure, the next call continues from what was merged.
         let mut held =
@@ -407,6 +438,7 @@ impl Puller {
         }
         let mut effects = PullStats::default();
         if must_store || !changes.is_empty() || !message.conflicts.is_empty() {
+            // The pulled writes wait for compaction, the replicas and the archive like those of clients.
             let admission = AdmissionRequest::new(WriteSource::Link, bytes, deadline(None));
             self.links.service.admit(admission).await?;
             let conflicts = &message.conflicts;
@@ -452,8 +484,9 @@ impl Puller {
         let builder =
             RecordBuilder { links: &self.links, link: &self.link, items: &self.items, has_pulled: effects.pulled > 0 };
         let done = self.store.transact(WriteId::default(), self.epoch, |newest| {
-            let Some((batch, effects, has_changed)) = builder.build(newest, content)? else { return Ok((None, None)) };
-            Ok(((has_changed || must_store && content.is_last).then_some(batch), Some(effects)))
+            let Some(record) = builder.build(newest, content)? else { return Ok((None, None)) };
+            let is_needed = record.has_changes || must_store && content.is_last;
+            Ok((is_needed.then_some(record.batch), Some(record.effects)))
         });
         let done = match done {
             // This keeps atomic writes whole, however large the values are that they replace.
@@ -463,18 +496,11 @@ impl Puller {
             }
             Err(Error::Limit(e)) if content.changes.len() + content.conflicts.len() < 2 => return Err(too_large(&e)),
             Err(Error::Limit(_)) => {
-                let changes = content.changes.split_at(content.changes.len() / 2);
-                let conflicts = content.conflicts.split_at(content.conflicts.len().div_ceil(2));
-                self.write(
-                    RecordContent { changes: changes.0, conflicts: conflicts.0, is_last: false, ..content },
-                    true,
-                    effects,
-                )?;
-                return self.write(
-                    RecordContent { changes: changes.1, conflicts: conflicts.1, ..content },
-                    true,
-                    effects,
-                );
+                let (changes, later_changes) = content.changes.split_at(content.changes.len() / 2);
+                let (conflicts, later_conflicts) = content.conflicts.split_at(content.conflicts.len().div_ceil(2));
+                self.write(RecordContent { changes, conflicts, is_last: false, ..content }, true, effects)?;
+                let rest = RecordContent { changes: later_changes, conflicts: later_conflicts, ..content };
+                return self.write(rest, true, effects);
             }
             done => done.map_err(Failure::of_append)?,
         };
@@ -482,7 +508,7 @@ impl Puller {
         // If nothing has changed, that may be due to records of another link, which are not committed yet.
         self.appended = self.appended.max(done.depends_on);
         if done.position.is_some() && content.is_last {
-            self.stored = (content.at.lsn, Instant::now());
+            self.stored = StoredPosition { lsn: content.at.lsn, written: Instant::now() };
             self.must_acknowledge = false;
         }
         Ok(())

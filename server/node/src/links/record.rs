@@ -76,6 +76,13 @@ impl PullStats {
     }
 }
 
+pub(super) struct BuiltRecord {
+    pub batch: Batch,
+    pub effects: PullStats,
+    /// Whether the batch has more than the position and what was seen.
+    pub has_changes: bool,
+}
+
 pub(super) struct RecordBuilder<'a> {
     pub links: &'a LinkManager,
     /// The link, with the position of the last message that was merged.
@@ -86,12 +93,9 @@ pub(super) struct RecordBuilder<'a> {
 }
 
 impl RecordBuilder<'_> {
-    /// Returns a record, and whether it has more than the position. Returns `None` if the link was removed.
-    pub(super) fn build(
-        &self,
-        newest: &Newest,
-        content: RecordContent<'_>,
-    ) -> Result<Option<(Batch, PullStats, bool)>, Error> {
+    /// Returns a record, or `None` if the link was removed.
+    pub(super) fn build(&self, newest: &Newest, content: RecordContent<'_>) -> Result<Option<BuiltRecord>, Error> {
+        // An expired value counts like a tombstone until it is deleted, so the merge must see it.
         let view = newest.view().with_expired();
         let now = newest.time();
         let link = stored::get::<StoredLink>(&view, &self.link.key(SystemKey::Link))?.filter(|l| l.id == self.link.id);
@@ -110,12 +114,14 @@ impl RecordBuilder<'_> {
                 is_from_before_join: state.joining && seen.writes.of(key).0.is_empty(),
                 is_replaced: *is_replaced,
             };
-            let [my_times, their_times] = [&my_seen, their_seen].map(|s| (s.writes.of(key), s.removed.of(key)));
+            let [seen_here, seen_there] = [&my_seen, their_seen].map(|context| context.writes.of(key));
+            let [removed_here, removed_there] = [&my_seen, their_seen].map(|context| context.removed.of(key));
             let my_item = local.as_ref().map(|local| &local.item);
-            let mine = KeyState { item: my_item, seen: &my_times.0, removed: &my_times.1 };
-            let theirs = KeyState { item: item.as_ref(), seen: &their_times.0, removed: &their_times.1 };
+            let mine = KeyState { item: my_item, seen: &seen_here, removed: &removed_here };
+            let theirs = KeyState { item: item.as_ref(), seen: &seen_there, removed: &removed_there };
             let Some(decision) = decide(now.0, &mine, &theirs, facts) else { continue };
             let MergeDecision { merged, losers, action, must_send_back } = decision;
+            // The link clock must not be behind a pulled stamp, or a later write of this cluster would lose against it.
             state.ahead_us = state.ahead_us.max(item.as_ref().map_or(0, Item::newest).saturating_sub(now.0));
             for loser in &losers {
                 let name = |origin| self.name_of(origin, &state, content.at);
@@ -141,7 +147,7 @@ impl RecordBuilder<'_> {
         // The conflicts that a joining cluster gets are not new.
         effects.conflicts = if state.joining { 0 } else { conflicts.new };
         effects.unclear = conflicts.write(&mut batch)?;
-        let has_changed = !batch.is_empty();
+        let has_changes = !batch.is_empty();
         if content.is_last {
             seen.extend(&stored::reached(content.at), &stored::seen_at(content.at));
             stored::set_seen(&mut state, &seen);
@@ -157,7 +163,7 @@ impl RecordBuilder<'_> {
         if content.is_last {
             self.put_position(&mut batch, content.at, unchanged, &effects)?;
         }
-        Ok(Some((batch, effects, has_changed)))
+        Ok(Some(BuiltRecord { batch, effects, has_changes }))
     }
 
     /// Stores the position after a message. `unchanged` says that each key has the state that the other cluster has sent.

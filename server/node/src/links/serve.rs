@@ -2,7 +2,7 @@
 //!
 //! Each message has the state of the changed keys as of its last record, and what this cluster had seen there. The reader may
 //! take a key whose version is missing in such a state for deleted, so a message must never contain an outdated state. Only committed
-//! records are sent \[I2\].
+//! records are sent, because the reader could not take back one that a failover removes \[I2\].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +25,8 @@ use mainstay_tasks::block_in_place;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
+use super::admin::CurrentLinks;
+use super::compare::PageAnswer;
 use super::readers::LinkReader;
 use super::stored::{self, operations};
 use super::{Link, LinkManager, VERSION, compare, conflicts, message};
@@ -91,7 +93,8 @@ enum ReaderPosition {
     Elsewhere,
 }
 
-/// Finds the position of a reader by its hash \[I14\]. `end` is the last committed record.
+/// Finds the position of a reader by its hash, because disks that were rolled back use the same LSNs for other records \[I14\].
+/// `end` is the last committed record.
 fn locate(store: &Store, start: &FollowStart, end: Lsn) -> Result<ReaderPosition, Error> {
     let lsn = Lsn(start.lsn);
     if lsn == Lsn::ZERO || start.timeline != store.identity().timeline.0 {
@@ -168,7 +171,7 @@ impl LinkManager {
             let text = format!("the other cluster needs version {VERSION} of links; upgrade the older cluster");
             return Err(Failure::bad(text));
         }
-        let (view, epoch, known) = self.current_links().await?;
+        let CurrentLinks { view, epoch, known } = self.current_links().await?;
         let is_it = |link: &Link| link.id == start.link_id && link.cluster().cluster_id == start.cluster_id;
         let (state, link) = known.state.zip(known.links.into_iter().find(is_it)).ok_or_else(no_link)?;
         if state.joining {
@@ -184,17 +187,15 @@ impl LinkManager {
         drop(view);
         let number = self.add_reader(store, &link, &start, confirms_log);
         let store = Arc::clone(store);
-        let group = state.group;
-        let sent = Lsn(start.lsn);
         let mut call = Call {
             links: self,
             store,
+            sent: Lsn(start.lsn),
             start,
             number,
-            group,
+            group: state.group,
             items,
             reader: Default::default(),
-            sent,
             removed: Default::default(),
             addresses: Default::default(),
             out,
@@ -271,7 +272,7 @@ impl Call<'_> {
         if position == ReaderPosition::Forgotten {
             self.links.leave_origins(&self.start.origins).await?;
         }
-        let (view, _, known) = self.links.current_links().await?;
+        let CurrentLinks { view, known, .. } = self.links.current_links().await?;
         let doubted_from = self.links.progress(self.start.link_id, |live| live.doubted_from);
         let restart = match position {
             ReaderPosition::InLog => false,
@@ -291,9 +292,9 @@ impl Call<'_> {
         self.send(first).await?;
         let mut from = (restart || self.start.wants_conflicts).then(Vec::new);
         while let Some(start) = from {
-            let conflicts;
-            (conflicts, from) = block_in_place(|| conflicts::page(&view, &start))?;
-            self.send(FollowResponse { conflicts, ..Default::default() }).await?;
+            let page = block_in_place(|| conflicts::page(&view, &start))?;
+            from = page.next;
+            self.send(FollowResponse { conflicts: page.entries, ..Default::default() }).await?;
         }
         Ok(())
     }
@@ -366,7 +367,7 @@ impl Call<'_> {
             self.send_changes(view.lsn()).await?;
         }
         let answer = block_in_place(|| compare::answer(&self.items, &view, digests));
-        let (page, items) = answer.map_err(Failure::of_read)?;
+        let PageAnswer { page, items } = answer.map_err(Failure::of_read)?;
         self.send(FollowResponse { page: Some(page), items, ..Default::default() }).await
     }
 
@@ -418,7 +419,10 @@ impl Call<'_> {
         if item.value.is_none() || !view.changed_after(self.sent, Keyspace::USER, &item.key)? {
             return Ok(false);
         }
-        Ok(self.items.get(view, &item.key)?.is_none_or(|now| now.item.stamp != Stamp(item.time, item.origin)))
+        Ok(self
+            .items
+            .get(view, &item.key)?
+            .is_none_or(|now| now.item.stamp != Stamp { time: item.time, origin: item.origin }))
     }
 
     /// Adds a record, which is a part of `bytes`, to a message.

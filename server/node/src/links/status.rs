@@ -13,7 +13,7 @@ use mainstay_tasks::blocking;
 use tokio::time::Instant;
 
 use super::serve::{RecordKind, record_kind};
-use super::{Link, LinkManager, LinkProgress};
+use super::{Link, LinkManager, LinkProgress, Outage};
 use crate::service::{Failure, RoleChecks};
 
 /// Maximum number of bytes that are read to count the writes that another cluster lacks. All later records count as writes.
@@ -25,11 +25,19 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Returns the commit timestamp of the first record after `lsn` that a linked cluster needs, and at least the number of such
-/// records.
-fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u64), Error> {
-    // A write can be acknowledged before it is committed.
+/// The records that a linked cluster needs and has not confirmed.
+#[derive(Clone, Copy)]
+struct MissingRecords {
+    /// The commit timestamp of the first one.
+    first: Option<CommitTs>,
+    /// An upper bound for their number.
+    count: u64,
+}
+
+/// Finds the records after `lsn` that a linked cluster needs.
+fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<MissingRecords, Error> {
     let cluster = link.cluster();
+    // A write can be acknowledged before it is committed.
     let last = store.log().last().lsn;
     let origin = link.position.state.as_ref().map_or(0, |state| state.origin);
     let mut first = None;
@@ -46,14 +54,14 @@ fn missing(store: &Store, link: &Link, lsn: Lsn) -> Result<(Option<CommitTs>, u6
             read_ts = Some(record.header.ts);
             if record_kind(&record, &cluster.cluster_id, origin)? == RecordKind::Changes {
                 first = first.or(read_ts);
-                records = records + 1;
+                records += 1;
             }
         }
         read = chunk.last;
-        bytes = bytes + chunk.bytes.len();
+        bytes += chunk.bytes.len();
     }
     let unread = records_between(read.0, last.0);
-    Ok((first.or(read_ts.filter(|_| unread > 0)), records + unread))
+    Ok(MissingRecords { first: first.or(read_ts.filter(|_| unread > 0)), count: records + unread })
 }
 
 fn status(store: &Store, link: &Link, live: LinkProgress, confirmed: Lsn) -> LinkStatus {
@@ -65,7 +73,8 @@ fn status(store: &Store, link: &Link, live: LinkProgress, confirmed: Lsn) -> Lin
         None if live.position.is_some() => LinkState::Following,
         _ => LinkState::Down,
     };
-    let (since, last_error) = live.down.unwrap_or_else(|| (Instant::now(), String::new()));
+    let Outage { since, why: last_error } =
+        live.down.unwrap_or_else(|| Outage { since: Instant::now(), why: String::new() });
     LinkStatus {
         cluster: Some(link.cluster()),
         addresses: link.contact.addresses.clone(),
@@ -73,10 +82,10 @@ fn status(store: &Store, link: &Link, live: LinkProgress, confirmed: Lsn) -> Lin
         last_error,
         down_ms: if state == LinkState::Down { millis(since.elapsed()) } else { 0 },
         is_read,
-        rpo_ms: missing.map(|(first, _)| {
+        rpo_ms: missing.map(|MissingRecords { first, .. }| {
             first.map_or(0, |ts| u64::try_from(store.time_since(ts).as_micros().div_ceil(1000)).unwrap_or(u64::MAX))
         }),
-        rpo_records: missing.map(|(_, records)| records),
+        rpo_records: missing.map(|missing| missing.count),
         behind_ms: live.caught_up.map(|at| millis(at.elapsed())),
         clock_difference_ms: live.clock_difference_ms,
         copied: live.pulled,
@@ -101,7 +110,7 @@ impl LinkManager {
     /// # Errors
     /// This node is not the primary, or reading failed.
     pub async fn list_links(&self) -> Result<ListLinksResponse, Failure> {
-        let (_, _, known) = self.current_links().await?;
+        let known = self.current_links().await?.known;
         let Some(state) = known.state else { return Ok(ListLinksResponse::default()) };
         let store = Arc::clone(self.driver.require_store()?);
         let mut missing: Vec<LinkedCluster> = Vec::new();

@@ -42,37 +42,45 @@ pub(super) fn may_exist(store: &Store, state: &LinkState) -> bool {
     has_put().unwrap_or(true)
 }
 
+/// What all steps share.
+struct Job {
+    state: LinkState,
+    items: ItemReader,
+}
+
+/// The result of one step.
+struct Step {
+    /// The key at which the next step starts.
+    next: Option<Bytes>,
+    /// LSN of the written record, or 0.
+    written: Lsn,
+}
+
 impl LinkManager {
     /// Stamps the values without a stamp that were written after `unstamped_after`, if that is set.
     pub(super) async fn stamp_unstamped(&self, store: &Arc<Store>, epoch: Epoch) -> Result<(), Failure> {
         let view = store.view();
-        let read = move || {
+        let read = move || -> Result<_, Failure> {
             let state = stored::get::<LinkState>(&view, &STATE)?.filter(|state| state.unstamped_after != 0);
-            Ok::<_, Failure>(
-                state.map(|s| ItemReader::new(&view, s.old_origin).map(|items| Arc::new((s, items)))).transpose()?,
-            )
+            let Some(state) = state else { return Ok(None) };
+            let items = ItemReader::new(&view, state.old_origin)?;
+            Ok(Some(Arc::new(Job { state, items })))
         };
         let Some(job) = blocking(read).await? else { return Ok(()) };
         let mut from = Some(Bytes::new());
         while let Some(start) = from {
             let shared = Arc::clone(store);
             let job = Arc::clone(&job);
-            let written;
-            (from, written) = blocking(move || stamp_some(&shared, epoch, &job.0, &job.1, &start)).await?;
-            store.applied().reached(written).await.map_err(|_| Failure::epoch_ended())?;
+            let step = blocking(move || stamp_some(&shared, epoch, &job, &start)).await?;
+            store.applied().reached(step.written).await.map_err(|_| Failure::epoch_ended())?;
+            from = step.next;
         }
         self.store_state(|_, _, known| Ok(LinkState { unstamped_after: 0, ..known.state.unwrap_or_default() })).await
     }
 }
 
-/// Stamps the values of one step. Returns the key at which the next step starts, and the LSN of the written record.
-fn stamp_some(
-    store: &Store,
-    epoch: Epoch,
-    state: &LinkState,
-    items: &ItemReader,
-    start: &[u8],
-) -> Result<(Option<Bytes>, Lsn), Error> {
+/// Stamps the values of one step.
+fn stamp_some(store: &Store, epoch: Epoch, Job { state, items }: &Job, start: &[u8]) -> Result<Step, Error> {
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut next = None;
@@ -82,8 +90,8 @@ fn stamp_some(
             next = Some(key);
             break;
         }
-        let is_unstamped =
-            local.item.stamp == Stamp(PRE_LINK_TIME, state.old_origin) && local.lsn.0 > state.unstamped_after;
+        let is_unstamped = local.item.stamp == Stamp { time: PRE_LINK_TIME, origin: state.old_origin }
+            && local.lsn.0 > state.unstamped_after;
         if let Some(value) = local.item.value.as_ref().filter(|_| is_unstamped) {
             bytes += key.len() + value.data.len();
             found.push((key, local));
@@ -92,7 +100,7 @@ fn stamp_some(
     let done = store.transact(WriteId::default(), epoch, |newest| {
         let mut batch = Batch::new();
         let now = newest.time();
-        let stamp = Stamp(now.0.saturating_add(state.ahead_us), state.origin);
+        let stamp = Stamp { time: now.0.saturating_add(state.ahead_us), origin: state.origin };
         for (key, local) in &found {
             // It may have expired meanwhile.
             if newest.get_with(Keyspace::USER, key, |lsn, _| lsn)? == Some(local.lsn) {
@@ -101,5 +109,5 @@ fn stamp_some(
         }
         Ok(((!batch.is_empty()).then_some(batch), ()))
     })?;
-    Ok((next, done.position.map_or(Lsn::ZERO, |position| position.lsn)))
+    Ok(Step { next, written: done.position.map_or(Lsn::ZERO, |position| position.lsn) })
 }

@@ -15,7 +15,8 @@ use mainstay_tasks::blocking;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::decide::{is_tombstone_needed, removal};
+use super::admin::CurrentLinks;
+use super::decide::{LinkKnowledge, is_tombstone_needed, removal};
 use super::origin::UptimeTracker;
 use super::stored::{self, STATE};
 use super::version_vectors::RangeVectors;
@@ -141,7 +142,9 @@ impl LinkManager {
             pause = TOMBSTONE_INTERVAL.max(began.elapsed() * PAUSE_FACTOR).min(TOMBSTONE_INTERVAL * 120);
             failures = if removed.is_ok() { 0 } else { failures.saturating_add(1) };
             // A single failure is normal when another node becomes the primary.
-            if let (Err(e), 2) = (removed, failures) {
+            if let Err(e) = removed
+                && failures == 2
+            {
                 tracing::warn!(error = %e, "cannot remove the tombstones of deletes; trying again until it succeeds");
             }
         }
@@ -149,7 +152,7 @@ impl LinkManager {
 
     /// Adds the removed tombstones to a state of release 0.3.0. It may have removed any that all linked clusters have seen.
     async fn keep_removed(&self) -> Result<(), Failure> {
-        let (view, _, known) = self.current_links().await?;
+        let CurrentLinks { view, known, .. } = self.current_links().await?;
         if known.state.is_none_or(|state| state.keeps_removed) {
             return Ok(());
         }
@@ -172,12 +175,12 @@ impl LinkManager {
 
     /// Removes the tombstones that no linked cluster needs any more, and counts the others.
     async fn remove_tombstones(&self, epoch: Epoch) -> Result<(), Failure> {
-        let (view, _) = self.service.system_view(ReadOptions::default()).await?;
+        let view = self.service.system_view(ReadOptions::default()).await?.view;
         let store = self.driver.require_store()?;
         let mut links = Vec::new();
         for link in blocking(move || Ok::<_, Failure>(StoredLinks::read(&view)?.links)).await? {
             let position = self.progress(link.id, |live| live.position.clone()).unwrap_or(link.position);
-            links.push((stored::reached(&position), stored::seen_at(&position).writes));
+            links.push(LinkKnowledge { compared: stored::reached(&position), seen: stored::seen_at(&position).writes });
         }
         let links = Arc::new(links);
         let mut from = Some(Vec::new());
@@ -188,7 +191,7 @@ impl LinkManager {
             let step = blocking(move || remove_some(&shared, epoch, &links, &start)).await?;
             store.applied().reached(step.written).await.map_err(|_| Failure::epoch_ended())?;
             from = step.next;
-            kept = kept + step.kept;
+            kept += step.kept;
         }
         self.tombstones.store(kept, Ordering::Relaxed);
         Ok(())
@@ -203,9 +206,8 @@ struct Step {
     next: Option<Vec<u8>>,
 }
 
-/// Removes the unneeded tombstones of one step. `links` has, for each link, the keys that it has reached and what the
-/// other cluster has seen.
-fn remove_some(store: &Store, epoch: Epoch, links: &[(KeyBound, RangeVectors)], start: &[u8]) -> Result<Step, Error> {
+/// Removes the unneeded tombstones of one step.
+fn remove_some(store: &Store, epoch: Epoch, links: &[LinkKnowledge], start: &[u8]) -> Result<Step, Error> {
     let mut step = Step::default();
     let mut unneeded = Vec::new();
     let view = store.view();
@@ -231,6 +233,7 @@ fn remove_some(store: &Store, epoch: Epoch, links: &[(KeyBound, RangeVectors)], 
             let own = stored::with_own(seen.clone(), &state, newest.time()).writes;
             let before = seen.removed.clone();
             for (entry, stamp) in entries {
+                // The scan ran without the lock, so a new delete may have replaced the tombstone since.
                 if newest.get_with(TOMBSTONES, &entry.key, |lsn, _| lsn)? == Some(entry.lsn) {
                     batch.delete_in(TOMBSTONES, &entry.key)?;
                     stamp.iter().for_each(|stamp| seen.removed.extend(&KeyBound::End, &removal(&own, links, *stamp)));

@@ -15,13 +15,13 @@ impl VersionVector {
     /// Whether the write with this stamp was taken into account.
     #[must_use]
     pub(super) fn covers(&self, stamp: Stamp) -> bool {
-        self.0.get(&stamp.1).is_some_and(|time| *time >= stamp.0)
+        self.0.get(&stamp.origin).is_some_and(|time| *time >= stamp.time)
     }
 
     /// Whether all times of `other` were taken into account.
     #[must_use]
     pub(super) fn covers_all(&self, other: &VersionVector) -> bool {
-        other.0.iter().all(|(origin, time)| self.covers(Stamp(*time, *origin)))
+        other.0.iter().all(|(origin, time)| self.covers(Stamp { time: *time, origin: *origin }))
     }
 
     /// Raises each time to that of `other`.
@@ -113,7 +113,7 @@ impl CausalContext {
             let mine = self.writes.of_all(until);
             let theirs = other.writes.of_all(until);
             let is_skipped = |(origin, time): (&OriginId, &LinkTime)| {
-                !mine.covers(Stamp(*time, *origin)) && theirs.0.get(origin) > mine.0.get(origin)
+                !mine.covers(Stamp { time: *time, origin: *origin }) && theirs.0.get(origin) > mine.0.get(origin)
             };
             other.removed.of_all(until).0.iter().any(is_skipped)
         })

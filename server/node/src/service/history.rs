@@ -75,7 +75,7 @@ impl Service {
         let trace = self.trace(Kind::History, origin, [OperationKeys::Range(range)].into_iter().collect());
         let _timer = trace.timer();
         let result = async {
-            let (view, _) = self.committed_view(ReadOptions::default(), None).await?;
+            let view = self.committed_view(ReadOptions::default(), None).await?.view;
             self.reply_budget.until_few().await;
             let found = block_in_place(|| self.large_reads.run(|| read(&view, range, query, &trace)));
             found.map_err(Failure::of_read)

@@ -35,7 +35,7 @@ impl EtcdMetadata {
     pub fn read(metadata: &[u8], lsn: Lsn) -> Result<Self, Malformed> {
         let mut field = Self::FIRST;
         let mut fields = Cursor::new(metadata);
-        while let Some((tag, content)) = next_field(&mut fields)? {
+        while let Some(Field { tag, content }) = next_field(&mut fields)? {
             if tag == ETCD {
                 let mut c = Cursor::new(content);
                 field = Self { create_revision: c.varint()?, version: c.varint()?, lease: c.varint()? };
@@ -87,7 +87,7 @@ impl PortableMetadata {
     pub fn of(metadata: &[u8]) -> Result<Self, Malformed> {
         let mut fields = Vec::new();
         let mut all = Cursor::new(metadata);
-        while let Some((tag, content)) = next_field(&mut all)? {
+        while let Some(Field { tag, content }) = next_field(&mut all)? {
             if !OF_ONE_WRITE.contains(&tag) {
                 fields.push(tag);
                 put_slice(&mut fields, content);
@@ -97,9 +97,15 @@ impl PortableMetadata {
     }
 }
 
-pub(super) fn next_field<'a>(fields: &mut Cursor<'a>) -> Result<Option<(u8, &'a [u8])>, Malformed> {
+/// One field of the metadata.
+pub(super) struct Field<'a> {
+    pub(super) tag: u8,
+    pub(super) content: &'a [u8],
+}
+
+pub(super) fn next_field<'a>(fields: &mut Cursor<'a>) -> Result<Option<Field<'a>>, Malformed> {
     if fields.is_empty() {
         return Ok(None);
     }
-    Ok(Some((fields.u8()?, fields.slice(METADATA_BYTES_MAX)?)))
+    Ok(Some(Field { tag: fields.u8()?, content: fields.slice(METADATA_BYTES_MAX)? }))
 }

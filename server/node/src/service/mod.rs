@@ -48,8 +48,9 @@ pub use lease::{
 };
 pub use mainstay_backup::author::is_client_write;
 pub(crate) use read::{DISK_READS_MAX, MaybeOverdue, not_arrived};
-pub use read::{Entry, EntryArena, ReadOptions, ScanPage, ScanRange, check_range_not_torn};
+pub use read::{Entry, EntryArena, GetResult, ReadOptions, ReadView, ScanPage, ScanRange, check_range_not_torn};
 pub(crate) use role::RoleChecks;
+pub(crate) use state::AppliedView;
 pub use watch::{ChangeOperation, RecordChange};
 pub use write::{
     Abort, Ack, AckLevel, AcknowledgedWrite, AdmissionRequest, AppendedWrite, Operation, Precondition, RejectedWrite,

@@ -18,6 +18,13 @@ use super::{Failure, RoleChecks, Service};
 /// Maximum time that [`Service::find_primary`] waits for the end of an election.
 const FIND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// A view of whatever this node has applied.
+pub(crate) struct AppliedView {
+    pub(crate) view: View,
+    /// The view has at least this record.
+    pub(crate) applied: Lsn,
+}
+
 impl Service {
     /// The ID of this node.
     #[must_use]
@@ -103,13 +110,13 @@ impl Service {
         Ok(found.map(|f| f.envelope))
     }
 
-    /// Waits until this node has opened its data and has applied `lsn`. Returns a view with at least the returned record, whatever
+    /// Waits until this node has opened its data and has applied `lsn`. Returns a view, whatever
     /// the role of the node is. Returns `None` if the node has no data, or stops.
-    pub(crate) async fn applied_view(&self, lsn: Lsn) -> Option<(View, Lsn)> {
+    pub(crate) async fn applied_view(&self, lsn: Lsn) -> Option<AppliedView> {
         self.driver.ready().wait_for(|is_ready| *is_ready).await.ok()?;
         let store = self.driver.store()?;
         let applied = store.applied().reached(lsn).await.ok()?;
-        Some((store.view(), applied))
+        Some(AppliedView { view: store.view(), applied })
     }
 
     /// Returns the timeline of this node's data.

@@ -24,6 +24,18 @@ fn message(child: ChildUsage) -> v1::ChildUsage {
     v1::ChildUsage { name: name.into(), is_prefix, stored_bytes, live_keys, live_bytes, counted: is_counted }
 }
 
+/// What retains a part of the log: a word for programs, and a text for people.
+struct ReaderName {
+    kind: &'static str,
+    description: String,
+}
+
+impl ReaderName {
+    fn new(kind: &'static str, description: impl Into<String>) -> Self {
+        Self { kind, description: description.into() }
+    }
+}
+
 impl Service {
     /// Returns the largest children of a prefix. A `limit` of 0 means the default.
     ///
@@ -43,7 +55,8 @@ impl Service {
                 "this node is a witness, which stores no keys",
             ));
         }
-        let ((view, _), store) = (self.committed_view(at, None).await?, Arc::clone(self.driver.require_store()?));
+        let view = self.committed_view(at, None).await?.view;
+        let store = Arc::clone(self.driver.require_store()?);
         let limit = if limit == 0 { LIMIT } else { LIMIT_MAX.min(limit as usize) };
         let read = move |service: &Self| {
             let began = Instant::now();
@@ -63,33 +76,38 @@ impl Service {
 
     fn log_readers(&self, store: &Store) -> Vec<v1::LogReader> {
         let slots = store.log().slots().into_iter().filter(|slot| !slot.lost);
-        let memtables = (("memtables", "writes that are not in tables yet".to_owned()), store.tree().flushed().lsn);
-        let readers = slots.map(|slot| (self.describe_slot(&slot.name), slot.at)).chain([memtables]);
-        let reader = |((kind, description), at): ((&str, String), _)| v1::LogReader {
+        let memtables = ReaderName::new("memtables", "writes that are not in tables yet");
+        let reader = |ReaderName { kind, description }, at| v1::LogReader {
             kind: kind.to_owned(),
             description,
             bytes: store.log().lag_bytes(at),
         };
-        let mut readers: Vec<_> = readers.map(reader).filter(|reader| reader.bytes > 0).collect();
+        let mut readers: Vec<_> = slots.map(|slot| reader(self.describe_slot(&slot.name), slot.at)).collect();
+        readers.push(reader(memtables, store.tree().flushed().lsn));
+        readers.retain(|reader| reader.bytes > 0);
         readers.sort_by_key(|reader| std::cmp::Reverse(reader.bytes));
         readers
     }
 
-    /// Returns the kind of a slot's reader, and a text for it.
-    fn describe_slot(&self, name: &str) -> (&'static str, String) {
+    fn describe_slot(&self, name: &str) -> ReaderName {
         match name.split_once(['-', ' ']).unwrap_or((name, "")) {
-            ("archiver", _) => ("archive", "the archive".to_owned()),
-            ("watches", _) => ("watches", "watches of etcd clients".to_owned()),
-            ("link", cluster) => ("link", format!("the linked cluster {cluster}")),
-            ("seed" | "transfer", _) => ("transfer", "a node that fetches all data".to_owned()),
-            ("history", _) => ("start", "this node, until it has compared its log with that of the primary".to_owned()),
+            ("archiver", _) => ReaderName::new("archive", "the archive"),
+            ("watches", _) => ReaderName::new("watches", "watches of etcd clients"),
+            ("link", cluster) => ReaderName::new("link", format!("the linked cluster {cluster}")),
+            ("seed" | "transfer", _) => ReaderName::new("transfer", "a node that fetches all data"),
+            ("history", _) => {
+                ReaderName::new("start", "this node, until it has compared its log with that of the primary")
+            }
             ("replica", disk) => {
                 let cluster = self.cluster();
                 let member =
                     cluster.configuration.iter().flat_map(|c| c.all_members()).find(|m| m.disk.to_string() == disk);
-                ("replica", member.map_or_else(|| "a replica".to_owned(), |member| format!("node {}", member.node)))
+                ReaderName::new(
+                    "replica",
+                    member.map_or_else(|| "a replica".to_owned(), |member| format!("node {}", member.node)),
+                )
             }
-            _ => ("other", name.to_owned()),
+            _ => ReaderName::new("other", name),
         }
     }
 }

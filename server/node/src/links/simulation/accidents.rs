@@ -60,11 +60,11 @@ pub(super) struct History {
 impl History {
     /// Notes an increment of the number `old`.
     pub(super) fn note_increment(&mut self, ledger: &[Write], key: Key, old: &Item, stamp: Stamp) {
-        let own = || ledger.iter().filter(|write| write.stamp.1 == stamp.1);
-        let last = old.parts.get(&stamp.1).map(|part| part.last);
+        let own = || ledger.iter().filter(|write| write.stamp.origin == stamp.origin);
+        let last = old.parts.get(&stamp.origin).map(|part| part.last);
         let before = own().rfind(|write| write.key == key);
-        let has_forgotten = before.is_some_and(|w| Some(w.stamp.0) != last) || own().any(|w| w.stamp > stamp);
-        if has_forgotten && !self.noticed.contains(&stamp.1) {
+        let has_forgotten = before.is_some_and(|w| Some(w.stamp.time) != last) || own().any(|w| w.stamp > stamp);
+        if has_forgotten && !self.noticed.contains(&stamp.origin) {
             self.split.insert(key);
         }
     }
@@ -98,7 +98,7 @@ impl World {
             cluster.log.remove(&cluster.lsn);
             cluster.lsn -= 1;
             if let Some(item) = cluster.items.remove(&key).filter(|_| !is_delete) {
-                cluster.items.insert(key, Item { stamp: Stamp(OLD.0, cluster.old_origin), ..item });
+                cluster.items.insert(key, Item { stamp: Stamp { time: OLD.time, origin: cluster.old_origin }, ..item });
             }
             cluster.append(&BTreeSet::from([key]), false, Record::default());
             self.history.forgot.insert(c);
@@ -124,7 +124,7 @@ impl World {
         let cluster = &self.clusters[c];
         let confirms = |s: usize| {
             let other = &self.clusters[s];
-            let next = Stamp(cluster.own + 1, cluster.origin);
+            let next = Stamp { time: cluster.own + 1, origin: cluster.origin };
             let is_in_log = |link: &Link| link.at >= cluster.released && !cluster.has_forgotten(link);
             !self.is_cut(c, s)
                 && other.links[c].as_ref().is_some_and(is_in_log)
@@ -193,7 +193,7 @@ impl World {
         }
         let cluster = &self.clusters[c];
         if cluster.origin == origin {
-            let is_forgotten = |id: &Id| self.ledger[*id].stamp.1 == origin && !cluster.knows.contains(*id);
+            let is_forgotten = |id: &Id| self.ledger[*id].stamp.origin == origin && !cluster.knows.contains(*id);
             (0..self.ledger.len()).filter(is_forgotten).for_each(|id| self.history.abandoned.insert(id));
             // Without a link, a cluster that has these writes is not asked.
             self.history.false_claims |= !starts || self.is_link_missing();

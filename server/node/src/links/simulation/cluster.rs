@@ -27,8 +27,10 @@ pub(super) enum LostVersion {
 pub(super) fn conflicts_of(key: Key, loser: &Item) -> impl Iterator<Item = Conflict> {
     let lost = loser.value.map_or(LostVersion::Delete, |value| LostVersion::Value(value.id));
     let write = (loser.stamp != Stamp::default()).then_some((key, loser.stamp, lost));
-    let parts =
-        loser.parts.iter().map(move |(origin, p)| (key, Stamp(p.first, *origin), LostVersion::Increments(p.last)));
+    let parts = loser
+        .parts
+        .iter()
+        .map(move |(origin, p)| (key, Stamp { time: p.first, origin: *origin }, LostVersion::Increments(p.last)));
     write.into_iter().chain(parts)
 }
 

@@ -8,7 +8,7 @@ use mainstay_engine::KeyBound;
 use super::cluster::{Change, Conflict, Ids, Item, Key, Link, Lsn, Record, Value, conflicts_of};
 use super::rules::Rule;
 use super::world::{KEYS, NUMBERS, Op, World};
-use crate::links::decide::{KeyFacts, MergeAction, MergeDecision, is_tombstone_needed, removal};
+use crate::links::decide::{KeyFacts, LinkKnowledge, MergeAction, MergeDecision, is_tombstone_needed, removal};
 use crate::links::merge::KeyState;
 use crate::links::version_vectors::{CausalContext, NO_KEYS, RangeVectors};
 use crate::service::stamps::item::Stamp;
@@ -46,7 +46,7 @@ impl World {
         let rules = self.rules;
         let mut theirs = theirs.clone();
         if let (false, Some(theirs)) = (rules.has(Rule::PullKeepsStamp), &mut theirs) {
-            theirs.stamp = Stamp(self.tick(d), self.clusters[d].origin);
+            theirs.stamp = Stamp { time: self.tick(d), origin: self.clusters[d].origin };
         }
         let cluster = &mut self.clusters[d];
         if let Some(theirs) = &theirs {
@@ -54,7 +54,8 @@ impl World {
                 cluster.raise_clock(theirs);
             }
             for (id, write) in self.ledger.iter().enumerate().filter(|(_, w)| w.key == *key) {
-                let part = theirs.parts.get(&write.stamp.1).filter(|p| (p.first..=p.last).contains(&write.stamp.0));
+                let part =
+                    theirs.parts.get(&write.stamp.origin).filter(|p| (p.first..=p.last).contains(&write.stamp.time));
                 let is_in_part = part.is_some() && (self.history.false_claims || !self.history.abandoned.contains(id));
                 let is_value = write.stamp == theirs.stamp && theirs.value.is_none_or(|value| value.id == id);
                 if is_in_part && matches!(write.op, Op::Add(_)) || is_value {
@@ -119,7 +120,7 @@ impl World {
         let source = &self.clusters[s];
         let is_named = rules.has(Rule::PositionNamesTimeline);
         let is_forked = is_named && rules.has(Rule::PositionHasHash) && source.has_forgotten(&link);
-        if is_forked && link.seen.writes.of(&[0]).covers(Stamp(0, source.origin)) {
+        if is_forked && link.seen.writes.of(&[0]).covers(Stamp { time: 0, origin: source.origin }) {
             // The reader knows the present origin, so the source has not noticed anything yet.
             self.history.noticed.insert(source.origin);
             if rules.has(Rule::ForkRenewsOrigin) {
@@ -256,7 +257,11 @@ impl World {
             true => reached(link),
             false => KeyBound::End,
         };
-        let links = cluster.links.iter().flatten().map(|link| (compared(link), link.seen.writes.clone()));
+        let links = cluster
+            .links
+            .iter()
+            .flatten()
+            .map(|link| LinkKnowledge { compared: compared(link), seen: link.seen.writes.clone() });
         let links = Vec::from_iter(links);
         let now = cluster.commit;
         for item in cluster.items.values_mut().filter(|item| item.has_ended(now)) {
@@ -273,7 +278,7 @@ impl World {
         for (key, stamp) in &unneeded {
             let removed = match rules.has(Rule::RemovalCountsForSeenKeys) {
                 true => removal(&own, &links, *stamp),
-                false => RangeVectors::all_keys(stamp.1, stamp.0),
+                false => RangeVectors::all_keys(stamp.origin, stamp.time),
             };
             cluster.seen.removed.extend(&KeyBound::End, &removed);
             cluster.items.remove(key);

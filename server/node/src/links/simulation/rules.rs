@@ -138,7 +138,7 @@ impl Rules {
         match (self.without, merged) {
             (Some(Rule::OriginBreaksTies), Some(winner)) => {
                 let is_mine = |loser: &&mut Item| mine.item.is_some_and(|mine| mine.stamp == loser.stamp);
-                if let Some(loser) = losers.first_mut().filter(is_mine).filter(|l| l.stamp.0 == winner.stamp.0) {
+                if let Some(loser) = losers.first_mut().filter(is_mine).filter(|l| l.stamp.time == winner.stamp.time) {
                     std::mem::swap(winner, loser);
                     std::mem::swap(&mut winner.parts, &mut loser.parts);
                     *action = MergeAction::Resend;

@@ -32,7 +32,8 @@ impl World {
             let is_later = |(other, write): (Id, &Write)| write.key == key && (other > id || write.stamp > mine.stamp);
             let removes = format!("cluster {d} removes write {id} of key {key}");
             // Unlike a real cluster, a simulated one accepts writes while it is joining.
-            let has_joined = cluster.seen.writes.of(&[key]).covers(Stamp(OLD.0, cluster.old_origin));
+            let has_joined =
+                cluster.seen.writes.of(&[key]).covers(Stamp { time: OLD.time, origin: cluster.old_origin });
             if has_joined && !history.forgot.contains(&d) && !history.left_out.contains(&d) {
                 self.violation.get_or_insert(format!("healthy {removes} by absence"));
             } else if !decision.losers.contains(mine) && !self.ledger.iter().enumerate().any(is_later) {
@@ -65,12 +66,13 @@ impl World {
         let mut explained: Vec<_> = parts.map(|(origin, part)| (*origin, part.first..=part.last)).collect();
         for (key, first, lost) in self.clusters.iter().flat_map(|c| &c.conflicts) {
             if let (MIXED, LostVersion::Increments(last)) = (*key, lost) {
-                explained.push((first.1, first.0..=*last));
+                explained.push((first.origin, first.time..=*last));
             }
         }
         for (id, write) in writes().filter(|(id, write)| matches!(write.op, Op::Add(_)) && survived.contains(id)) {
-            let is_explained =
-                explained.iter().any(|(origin, times)| *origin == write.stamp.1 && times.contains(&write.stamp.0));
+            let is_explained = explained
+                .iter()
+                .any(|(origin, times)| *origin == write.stamp.origin && times.contains(&write.stamp.time));
             let is_replaced = || writes().any(|(_, other)| !matches!(other.op, Op::Add(_)) && other.knew.contains(id));
             if !is_explained && !is_replaced() && !self.history.two_restored && !self.history.false_claims {
                 return Err(format!("increment {id} was lost silently"));

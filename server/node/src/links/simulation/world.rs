@@ -19,7 +19,7 @@ pub(super) const LOCK: Key = 8;
 pub(super) const KEYS: Key = 9;
 pub(super) const DAY: LinkTime = 100_000;
 /// The stamp of values in a cluster that has never had a link.
-pub(super) const OLD: Stamp = Stamp(1, 0);
+pub(super) const OLD: Stamp = Stamp { time: 1, origin: 0 };
 
 /// The clusters of a group are linked each to each.
 pub(super) const GROUPS: [(&str, &[(usize, usize)]); 3] = [
@@ -180,7 +180,7 @@ impl World {
         let mut time = self.tick(c);
         let rules = self.rules;
         // Real times are too fine for a cluster that was rolled back to hit one of its forgotten stamps.
-        while self.ledger.iter().any(|write| write.stamp == Stamp(time, self.clusters[c].origin)) {
+        while self.ledger.iter().any(|write| write.stamp == Stamp { time, origin: self.clusters[c].origin }) {
             time = self.tick(c);
         }
         let mut keys = BTreeSet::new();
@@ -191,7 +191,7 @@ impl World {
             }
             let id = self.ledger.len();
             let cluster = &mut self.clusters[c];
-            let stamp = Stamp(time, cluster.origin);
+            let stamp = Stamp { time, origin: cluster.origin };
             let now = cluster.commit;
             let old = cluster.items.get(key).cloned().unwrap_or_default();
             let data = if *key == MIXED { (id % 10) as i64 } else { id as i64 };
@@ -301,8 +301,8 @@ impl World {
             self.origins += 1;
             let cluster = &mut self.clusters[a];
             cluster.old_origin = self.origins;
-            cluster.seen.writes = RangeVectors::all_keys(self.origins, OLD.0);
-            cluster.items.values_mut().for_each(|item| item.stamp = Stamp(OLD.0, self.origins));
+            cluster.seen.writes = RangeVectors::all_keys(self.origins, OLD.time);
+            cluster.items.values_mut().for_each(|item| item.stamp = Stamp { time: OLD.time, origin: self.origins });
         }
         if new && self.rules.has(Rule::JoinWithoutData) {
             self.origins += 1;

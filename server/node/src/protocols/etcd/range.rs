@@ -162,8 +162,8 @@ impl EtcdApi {
         caller.authorize(Action::Read, span.keys())?;
         let at = ReadOptions { stale: request.serializable, ..ReadOptions::default() };
         let is_for_primary = !at.stale && delivery == DeliveryMode::CaughtUp;
-        let (mut view, _) =
-            self.service().view(ReadOptions { stale: at.stale || is_for_primary, is_for_primary, ..at }).await?;
+        let mut view =
+            self.service().view(ReadOptions { stale: at.stale || is_for_primary, is_for_primary, ..at }).await?.view;
         let newest = view.lsn();
         if request.revision > revision(newest) {
             return Err(Error::FutureRevision);

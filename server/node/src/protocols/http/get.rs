@@ -18,7 +18,7 @@ use super::{LSN, conditions};
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
-use crate::service::{Entry, Failure};
+use crate::service::{Entry, Failure, GetResult};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with keys")]
@@ -39,7 +39,8 @@ pub(super) async fn get(
     let query = QueryParameters::new(&uri, &["lsn", "transaction", "stale", "max_lag", "settled"])?;
     let keys = parse(&receive_json(&node, Some(&connection), body).await?)?;
     caller.authorize(Action::Read, keys.iter().map(|key| KeyScope::Prefix(key)))?;
-    let (found, lsn, _) = node.service.get_for(caller.request_sender(), &keys, query.read_at()?).await?;
+    let GetResult { entries: found, lsn, .. } =
+        node.service.get_for(caller.request_sender(), &keys, query.read_at()?).await?;
     let mut answer = json!({ "lsn": lsn.0 });
     if query.switch("transaction")? {
         answer["conditions"] = unchanged(&keys, &found);

@@ -21,7 +21,7 @@ use super::{LSN, lease};
 use crate::access::{Action, Caller, KeyScope};
 use crate::admin::Node;
 use crate::net::Connection;
-use crate::service::{Failure, Operation, Precondition};
+use crate::service::{Failure, GetResult, Operation, Precondition};
 
 const PATH: &str = "/v1/kv/";
 
@@ -48,7 +48,7 @@ pub(super) async fn read(
     let at = QueryParameters::new(&uri, &["lsn", "stale", "max_lag", "settled"])?.read_at()?;
     let key = key(&uri)?;
     caller.authorize(Action::Read, [KeyScope::Prefix(&key)])?;
-    let (found, lsn, _) = node.service.get_for(caller.request_sender(), &[key], at).await?;
+    let GetResult { entries: found, lsn, .. } = node.service.get_for(caller.request_sender(), &[key], at).await?;
     let Some(entry) = found.into_iter().next() else {
         let refused = refuse(StatusCode::NOT_FOUND, "NOT_FOUND", "the key does not exist");
         return Ok(([(LSN, number(lsn.0))], refused).into_response());

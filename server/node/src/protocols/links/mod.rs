@@ -84,8 +84,7 @@ impl v1::links_server::Links for LinksApi {
 
     async fn take_conflict(&self, request: Request<v1::TakeConflictRequest>) -> Answer<v1::TakeConflictResponse> {
         let r = noted(request, |r| format!("conflict {:?}", r.id))?;
-        let taken = self.node.links.take_conflict(&r.id, r.force).await;
-        answer(taken.map(|(key, lsn)| v1::TakeConflictResponse { key: key.into(), lsn: lsn.0 }))
+        answer(self.node.links.take_conflict(&r.id, r.force).await)
     }
 
     async fn accept(&self, request: Request<v1::AcceptRequest>) -> Answer<v1::AcceptResponse> {

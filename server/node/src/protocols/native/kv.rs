@@ -27,8 +27,8 @@ use crate::protocols::streaming;
 use crate::service::traffic::{KeySummary, RequestSender};
 use crate::service::watch::SeenRecord;
 use crate::service::{
-    Ack, AcknowledgedWrite, ChangeOperation, Entry, Failure, HistoryQuery, Lease, Operation, Precondition, ReadOptions,
-    RecordChange, ScanRange, ScannedRange, Service, Write, deadline,
+    Ack, AcknowledgedWrite, ChangeOperation, Entry, Failure, GetResult, HistoryQuery, Lease, Operation, Precondition,
+    ReadOptions, RecordChange, ScanRange, ScannedRange, Service, Write, deadline,
 };
 
 /// Implements `mainstay.v1.Kv`.
@@ -295,7 +295,8 @@ impl Kv for KvApi {
         caller.authorize(Action::Read, read_keys(&r)).map_err(status)?;
         let at = get_at(&r).map_err(status)?;
         let age = age(&self.service, at);
-        let (entries, lsn, epoch) = self.service.get_for(caller.request_sender(), &r.keys, at).await.map_err(status)?;
+        let GetResult { entries, lsn, epoch } =
+            self.service.get_for(caller.request_sender(), &r.keys, at).await.map_err(status)?;
         // Reading the clock takes a lock, which reads of keys do not need.
         let time_us = if r.keys.is_empty() { self.service.now().0 } else { 0 };
         Ok(Response::new(v1::GetResponse { time_us, ..found(entries, lsn, epoch, age) }))

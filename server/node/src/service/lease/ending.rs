@@ -9,17 +9,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use mainstay_engine::Epoch;
 use mainstay_engine::batch::Batch;
 use mainstay_engine::expiry::SCANS_PER_PASS;
 use mainstay_engine::store::{Newest, Store, Transacted, WriteId};
 use mainstay_engine::table::{Overrun, ReadBudget};
-use mainstay_engine::{Epoch, Lsn};
 use mainstay_tasks::{block_in_place, blocking, periodic};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 use super::stored;
+use super::timers::DueLease;
 use crate::service::expiry::SCAN_INTERVAL;
 use crate::service::read::ON_WORKER;
 use crate::service::write::{FetchPool, attempt_within, decide_and_append};
@@ -27,9 +28,6 @@ use crate::service::{Failure, RoleChecks, Service};
 
 /// Maximum number of leases that the primary ends from memory before it waits for their records to commit.
 const ENDS_AT_ONCE: usize = 64;
-
-/// A lease whose time has run out, and the LSN of its grant.
-type DueLease = (u64, Lsn);
 
 /// A record that ends a lease. The result says whether all its keys are deleted.
 type EndRecord = Transacted<Result<bool, Failure>>;
@@ -64,7 +62,7 @@ pub(in crate::service) async fn end_due_leases(service: &Service, end: Cancellat
     }
 }
 
-fn append_end(service: &Service, epoch: Epoch, (id, granted): DueLease) -> Result<EndRecord, Failure> {
+fn append_end(service: &Service, epoch: Epoch, DueLease { id, granted }: DueLease) -> Result<EndRecord, Failure> {
     let end = |newest: &Newest, batch: &mut Batch| Ok(stored::end(newest.view(), batch, id, granted)?);
     decide_and_append(&service.stamps, service.driver.require_store()?, epoch, WriteId::default(), end)
 }
@@ -139,8 +137,7 @@ impl<'a> LeaseEnder<'a> {
             };
             self.store.applied().reached(record.depends_on).await.map_err(|_| Failure::epoch_ended())?;
             if record.result? {
-                let (id, granted) = lease;
-                self.service.leases.timers(self.epoch)?.remove(id, granted);
+                self.service.leases.timers(self.epoch)?.remove(lease.id, lease.granted);
                 return Ok(());
             }
         }
@@ -156,7 +153,7 @@ impl<'a> LeaseEnder<'a> {
 
     async fn append_from_disk(&self, lease: DueLease) -> Result<EndRecord, Failure> {
         let view = self.store.view();
-        let keys = self.fetch_pool.on_thread(move || stored::next_keys_to_end(&view, lease.0)).await??;
+        let keys = self.fetch_pool.on_thread(move || stored::next_keys_to_end(&view, lease.id)).await??;
         let service = self.service.clone();
         let epoch = self.epoch;
         let append = move || append_end(&service, epoch, lease);

@@ -15,18 +15,19 @@ use std::time::Duration;
 
 use mainstay_engine::batch::Batch;
 use mainstay_engine::store::Newest;
-use mainstay_engine::tree::View;
 use mainstay_engine::{Epoch, Error, Lsn};
 use mainstay_replication::driver::Driver;
 use mainstay_tasks::block_in_place;
 
 use super::read::{ON_WORKER, ReadThreadPermits};
 use super::write::WritableStore;
-use super::{Abort, AdmissionRequest, Code, Failure, ReadOptions, RetryClass, RoleChecks, Service, TransactionResult};
+use super::{
+    Abort, AdmissionRequest, Code, Failure, ReadOptions, ReadView, RetryClass, RoleChecks, Service, TransactionResult,
+};
 use crate::limits::Limit;
 use crate::net::MESSAGE_BYTES_MAX;
 pub(super) use ending::end_due_leases;
-use stored::Grant;
+use stored::{Grant, LeaseEntry, LiveLease};
 pub(super) use stored::{attach, attachment, drop_replaced_entries, put};
 pub use stored::{detach, exists};
 use timers::{LEASES_MAX, LeaseTimer, LeaseTimers, TimersGuard};
@@ -74,6 +75,13 @@ pub enum RevokeResult {
     Forbidden(Vec<u8>),
 }
 
+/// What the first transaction of a revocation has done.
+struct FirstStep {
+    result: RevokeResult,
+    /// Whether no keys are left to delete.
+    is_done: bool,
+}
+
 /// Returns the failure of a call that needs a lease that has ended.
 pub(super) fn gone() -> Failure {
     let text = "the lease does not exist; it has ended, and its keys were deleted";
@@ -101,7 +109,7 @@ impl LeaseKeeper {
     /// Gives each lease in the store that has no timer its full time to live.
     fn start_timers(&self, epoch: Epoch) -> Result<(), Failure> {
         for lease in stored::all(&self.driver.require_store()?.view()) {
-            let (id, granted, grant) = lease?;
+            let LeaseEntry { id, lsn: granted, grant } = lease?;
             let ends = grant.map(|grant| self.driver.now() + grant.ttl);
             let owner = grant.and_then(|grant| grant.owner);
             self.timers(epoch)?.get_or_start(id, LeaseTimer { granted, ends, owner });
@@ -117,16 +125,16 @@ impl LeaseKeeper {
         with: impl FnOnce(Duration, &mut LeaseTimer) -> T,
     ) -> Result<Option<T>, Failure> {
         // The timers are not locked during a read, because all leases would wait for the disk.
-        let Some((granted, Grant { ttl, owner })) = self.find(id).await? else { return Ok(None) };
+        let Some(LiveLease { granted, grant: Grant { ttl, owner } }) = self.find(id).await? else { return Ok(None) };
         let timer = LeaseTimer { granted, ends: Some(self.driver.now() + ttl), owner };
         let result = with(ttl, self.timers(epoch)?.get_or_start(id, timer));
         // The lease may have ended in between. A timer that has just started for it ends nothing.
-        let still_exists = self.find(id).await?.is_some_and(|(lsn, _)| lsn == granted);
+        let still_exists = self.find(id).await?.is_some_and(|lease| lease.granted == granted);
         Ok(still_exists.then_some(result))
     }
 
-    /// Returns a lease that has not ended, and the LSN of its grant.
-    async fn find(&self, id: u64) -> Result<Option<(Lsn, Grant)>, Failure> {
+    /// Returns a lease that has not ended.
+    async fn find(&self, id: u64) -> Result<Option<LiveLease>, Failure> {
         let view = self.driver.require_store()?.view();
         let read = || stored::find(&view, id).map_err(Failure::of_read);
         if let Ok(found) = ON_WORKER.run(read) {
@@ -140,7 +148,7 @@ impl LeaseKeeper {
 impl Service {
     /// Returns a fresh view of the leases. Their changes are acknowledged only when they are committed. So in mode `async`, this does
     /// not wait for replicas that are behind, which could take longer than a lease lives.
-    async fn lease_view(&self) -> Result<(View, Epoch), Failure> {
+    async fn lease_view(&self) -> Result<ReadView, Failure> {
         self.committed_view(ReadOptions::default(), Some(&[])).await
     }
 
@@ -215,7 +223,7 @@ impl Service {
     /// This node is not the primary, or reading failed.
     pub async fn renew_lease(&self, id: u64) -> Result<TransactionResult<Option<Lease>>, Failure> {
         // Make sure that no other primary can have ended the lease.
-        let (view, epoch) = self.lease_view().await?;
+        let ReadView { view, epoch } = self.lease_view().await?;
         let renewed = self
             .leases
             .with_timer(epoch, id, |ttl, timer| {
@@ -235,7 +243,7 @@ impl Service {
         id: u64,
         with_keys: bool,
     ) -> Result<TransactionResult<Option<LeaseState>>, Failure> {
-        let (view, epoch) = if with_keys {
+        let ReadView { view, epoch } = if with_keys {
             self.committed_view(ReadOptions::default(), None).await?
         } else {
             self.lease_view().await?
@@ -276,7 +284,7 @@ impl Service {
     ) -> Result<bool, Failure> {
         let view = self.local_view()?;
         let found = stored::find(&view, id).map_err(Failure::of_read)?;
-        let Some((_, grant)) = found.filter(|(_, grant)| grant.owner != owner) else { return Ok(true) };
+        let Some(LiveLease { grant, .. }) = found.filter(|lease| lease.grant.owner != owner) else { return Ok(true) };
         block_in_place(|| {
             let mut is_open = grant.owner.is_none();
             for key in stored::keys(&view, id) {
@@ -294,8 +302,8 @@ impl Service {
     /// # Errors
     /// This node is not the primary, or reading failed.
     pub async fn lease_ids(&self) -> Result<TransactionResult<Vec<u64>>, Failure> {
-        let (view, epoch) = self.lease_view().await?;
-        let ids = stored::all(&view).filter_map(|lease| lease.map(|(id, _, grant)| grant.map(|_| id)).transpose());
+        let ReadView { view, epoch } = self.lease_view().await?;
+        let ids = stored::all(&view).filter_map(|lease| lease.map(|entry| entry.grant.map(|_| entry.id)).transpose());
         let ids = block_in_place(|| ids.collect::<Result<_, _>>()).map_err(Failure::of_read)?;
         Ok(TransactionResult { result: ids, lsn: view.lsn(), epoch })
     }
@@ -315,11 +323,11 @@ impl Service {
             if let Some(allowed) = &allowed
                 && let Some(key) = stored::keys(view, id).find(|key| !key.as_ref().is_ok_and(|key| allowed(key)))
             {
-                return Ok((RevokeResult::Forbidden(key?), true));
+                return Ok(FirstStep { result: RevokeResult::Forbidden(key?), is_done: true });
             }
-            Ok((revoked, stored::end(view, batch, id, Lsn::MAX)?))
+            Ok(FirstStep { result: revoked, is_done: stored::end(view, batch, id, Lsn::MAX)? })
         };
-        let TransactionResult { result: (result, mut is_done), mut lsn, epoch } =
+        let TransactionResult { result: FirstStep { result, mut is_done }, mut lsn, epoch } =
             self.transact(AdmissionRequest::control(), begin).await?;
         let ended = lsn;
         if !is_done && let Some(mut timers) = self.leases.timers.of(epoch) {

@@ -42,6 +42,30 @@ pub(super) struct Grant {
     pub(super) owner: LeaseOwner,
 }
 
+/// A lease that has not ended, as the store has it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LiveLease {
+    /// LSN of the record that granted the lease.
+    pub(super) granted: Lsn,
+    pub(super) grant: Grant,
+}
+
+/// The entry of a lease, or the note that it has ended with keys left.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LeaseEntry {
+    pub(super) id: u64,
+    pub(super) lsn: Lsn,
+    /// `None` if the lease has ended.
+    pub(super) grant: Option<Grant>,
+}
+
+/// An entry in the index of the keys of leases.
+#[derive(Debug)]
+pub(in crate::service) struct Attachment {
+    lease: u64,
+    pub(in crate::service) key: Vec<u8>,
+}
+
 fn decode(envelope: &[u8]) -> Result<Grant, Error> {
     let value = Value::decode(envelope)?;
     let mut data = Cursor::new(value.data);
@@ -58,17 +82,18 @@ pub fn exists(view: &View, id: u64) -> Result<bool, Error> {
     Ok(view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |_, _| ())?.is_some())
 }
 
-pub(super) fn find(view: &View, id: u64) -> Result<Option<(Lsn, Grant)>, Error> {
-    view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), |lsn, envelope| Ok((lsn, decode(envelope)?)))?.transpose()
+pub(super) fn find(view: &View, id: u64) -> Result<Option<LiveLease>, Error> {
+    let read = |granted, envelope: &[u8]| decode(envelope).map(|grant| LiveLease { granted, grant });
+    view.get_with(Keyspace::SYSTEM, &lease_key(LIVE, id), read)?.transpose()
 }
 
-/// Iterates over all leases: the ID, the LSN of the entry, and the lease unless it has ended.
-pub(super) fn all(view: &View) -> impl Iterator<Item = Result<(u64, Lsn, Option<Grant>), Error>> {
+/// Iterates over all leases, also those whose keys are still being deleted.
+pub(super) fn all(view: &View) -> impl Iterator<Item = Result<LeaseEntry, Error>> {
     view.scan(Keyspace::SYSTEM, KeyRange::between(&[LIVE], &[ENDED + 1]), false).map(|entry| {
         let entry = entry?;
         let mut key = Cursor::new(&entry.key);
         let grant = (key.u8()? == LIVE).then(|| decode(&entry.envelope)).transpose()?;
-        Ok((u64::from_be_bytes(key.array()?), entry.lsn, grant))
+        Ok(LeaseEntry { id: u64::from_be_bytes(key.array()?), lsn: entry.lsn, grant })
     })
 }
 
@@ -105,10 +130,10 @@ pub(in crate::service) fn attach(batch: &mut Batch, key: &[u8], id: u64) -> Resu
 }
 
 /// Returns the lease and the key that an operation adds to the index.
-pub(in crate::service) fn attachment(op: &Op<'_>) -> Result<Option<(u64, Vec<u8>)>, Error> {
+pub(in crate::service) fn attachment(op: &Op<'_>) -> Result<Option<Attachment>, Error> {
     let Op::Put { keyspace: Keyspace::SYSTEM, key: [KEYS, entry @ ..], envelope } = op else { return Ok(None) };
     let Some((id, start)) = entry.split_first_chunk() else { return Ok(None) };
-    Ok(Some((u64::from_be_bytes(*id), [start, Value::decode(envelope)?.data].concat())))
+    Ok(Some(Attachment { lease: u64::from_be_bytes(*id), key: [start, Value::decode(envelope)?.data].concat() }))
 }
 
 /// Returns the lease that a value names, or 0.
@@ -131,7 +156,7 @@ pub(in crate::service) fn drop_replaced_entries(batch: &mut Batch) -> Result<(),
         }
     }
     if has_repeated_key {
-        let is_current = |(id, key): (u64, Vec<u8>)| last_leases.get(&key[..]) == Some(&id);
+        let is_current = |entry: Attachment| last_leases.get(&entry.key[..]) == Some(&entry.lease);
         *batch = batch.filtered(|op| Ok(attachment(op)?.is_none_or(is_current)))?;
     }
     Ok(())
@@ -199,7 +224,7 @@ fn continuation(view: &View, id: u64) -> Result<Option<Vec<u8>>, Error> {
 pub(super) fn end(view: &View, batch: &mut Batch, id: u64, up_to: Lsn) -> Result<bool, Error> {
     let mut entries = KeyRange::prefix(&lease_key(KEYS, id));
     let note = lease_key(ENDED, id);
-    if find(view, id)?.is_some_and(|(granted, _)| granted <= up_to) {
+    if find(view, id)?.is_some_and(|lease| lease.granted <= up_to) {
         batch.delete_in(Keyspace::SYSTEM, &lease_key(LIVE, id))?;
     } else if let Some(next) = continuation(view, id)? {
         entries.start = next;

@@ -13,6 +13,7 @@ use mainstay_engine::expiry::{Expiry, IndexSweep};
 use mainstay_engine::fs::sim::SimFs;
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Identity, Store, WriteId};
+use mainstay_engine::tree::View;
 use mainstay_engine::{CommitTs, Env, KeyRange, Options};
 
 use super::*;
@@ -243,7 +244,7 @@ async fn a_lease_that_needs_several_records_ends_without_a_pause() {
         node.write(keys.iter().map(|key| Operation::PutLeased(key.as_bytes(), b"", id))).await.unwrap().unwrap();
     }
     let (store, epoch, _) = node.driver.require_primary().unwrap();
-    ending::LeaseEnder::new(&node.service, store, epoch).end((id, Lsn::MAX)).await.unwrap();
+    ending::LeaseEnder::new(&node.service, store, epoch).end(timers::DueLease { id, granted: Lsn::MAX }).await.unwrap();
     assert_eq!(store.view().scan_prefix(Keyspace::USER, b"leased/", false).count(), 0);
 }
 

@@ -33,6 +33,14 @@ pub(super) struct LeaseTimer {
     pub(super) owner: LeaseOwner,
 }
 
+/// A lease whose time has run out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DueLease {
+    pub(super) id: u64,
+    /// LSN of the record that granted the lease.
+    pub(super) granted: Lsn,
+}
+
 pub(super) struct TimersGuard<'a>(MutexGuard<'a, EpochTimers>);
 
 impl LeaseTimers {
@@ -78,12 +86,12 @@ impl TimersGuard<'_> {
         }
     }
 
-    /// Returns the leases that must end, with the LSNs of their grants. They can no longer be kept alive.
-    pub(super) fn due(&mut self, now: Duration) -> Vec<(u64, Lsn)> {
+    /// Returns the leases that must end. They can no longer be kept alive.
+    pub(super) fn due(&mut self, now: Duration) -> Vec<DueLease> {
         let due = self.0.timers.iter_mut().filter(|(_, timer)| timer.ends.is_none_or(|end| end <= now));
         due.map(|(id, timer)| {
             timer.ends = None;
-            (*id, timer.granted)
+            DueLease { id: *id, granted: timer.granted }
         })
         .collect()
     }
@@ -124,6 +132,6 @@ mod tests {
         timers.remove(7, Lsn(2));
         timers.get_or_start(7, ended);
         assert_eq!(timers.due(Duration::from_secs(8)), []);
-        assert_eq!(timers.due(Duration::from_secs(9)), [(7, Lsn(3))]);
+        assert_eq!(timers.due(Duration::from_secs(9)), [DueLease { id: 7, granted: Lsn(3) }]);
     }
 }

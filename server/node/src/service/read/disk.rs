@@ -132,7 +132,7 @@ mod tests {
         let node = TestService::start().await;
         let keys = Vec::from_iter((0..STEPS_MAX + 1_000).map(|n| format!("gone/{n}")));
         node.write(keys.iter().map(|key| Operation::Delete(key.as_bytes()))).await.unwrap().unwrap();
-        let (view, _) = node.service.view(ReadOptions::default()).await.unwrap();
+        let view = node.service.view(ReadOptions::default()).await.unwrap().view;
         for (start, stays) in [(HOT, true), ("gone/", false)] {
             let read = node.service.run_read(&view, move |_, view| {
                 let keys = view

@@ -1,7 +1,7 @@
 //! Reads and scans.
 //!
 //! Unless the client accepts stale data, a read first makes sure that this node is still the primary. No read returns
-//! uncommitted data \[I2\].
+//! uncommitted data, because a failover could remove it \[I2\].
 
 mod acknowledged;
 mod disk;
@@ -80,6 +80,26 @@ pub struct ReadOptions {
     pub lsn: Option<Lsn>,
     /// Read the data as of this time, if there is no LSN.
     pub time: Option<CommitTs>,
+}
+
+/// A view that a read may use.
+#[derive(Clone, Debug)]
+pub struct ReadView {
+    /// The data.
+    pub view: View,
+    /// The epoch of this node when it took the view.
+    pub epoch: Epoch,
+}
+
+/// The result of a get.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GetResult {
+    /// The keys that exist, in the order of the request.
+    pub entries: Vec<Entry>,
+    /// The position of the read.
+    pub lsn: Lsn,
+    /// The epoch of this node during the read.
+    pub epoch: Epoch,
 }
 
 /// A key and its value.
@@ -177,7 +197,7 @@ impl Service {
     ///
     /// # Errors
     /// This node cannot serve the read.
-    pub async fn view(&self, at: ReadOptions) -> Result<(View, Epoch), Failure> {
+    pub async fn view(&self, at: ReadOptions) -> Result<ReadView, Failure> {
         self.view_for(at, None).await
     }
 
@@ -186,45 +206,36 @@ impl Service {
     ///
     /// # Errors
     /// This node cannot serve the read.
-    pub async fn view_for(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
-        let (view, epoch) = self.committed_view(at, keys).await?;
-        Ok((self.reads.stalled.refusing_overdue(&self.driver, view, at), epoch))
+    pub async fn view_for(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<ReadView, Failure> {
+        let ReadView { view, epoch } = self.committed_view(at, keys).await?;
+        Ok(ReadView { view: self.reads.stalled.refusing_overdue(&self.driver, view, at), epoch })
     }
 
     /// [`Service::view_for`] for requests that return no current values. They need not wait for the expiry of one.
-    pub(super) async fn committed_view(
-        &self,
-        at: ReadOptions,
-        keys: Option<&[&[u8]]>,
-    ) -> Result<(View, Epoch), Failure> {
-        let (view, epoch) = self.confirmed_view(at, keys).await?;
+    pub(super) async fn committed_view(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<ReadView, Failure> {
+        let ReadView { view, epoch } = self.confirmed_view(at, keys).await?;
         self.stamps.check_joined(|| view.clone())?;
-        Ok((view, epoch))
+        Ok(ReadView { view, epoch })
     }
 
     /// [`Service::view`] for system keys, which can also be read while the cluster is joining a linked one.
-    pub(crate) async fn system_view(&self, at: ReadOptions) -> Result<(View, Epoch), Failure> {
+    pub(crate) async fn system_view(&self, at: ReadOptions) -> Result<ReadView, Failure> {
         self.confirmed_view(at, None).await
     }
 
-    async fn confirmed_view(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<(View, Epoch), Failure> {
+    async fn confirmed_view(&self, at: ReadOptions, keys: Option<&[&[u8]]>) -> Result<ReadView, Failure> {
         let arrived = self.driver.now();
         let keys = keys.filter(|_| at.lsn.is_none() && at.time.is_none());
         loop {
-            let (view, epoch) = self.view_once(at, keys, arrived).await?;
+            let ReadView { view, epoch } = self.view_once(at, keys, arrived).await?;
             // The process may have been suspended since the check, while another node became primary.
             if at.stale || self.driver.is_fresh(arrived) {
-                return Ok((view, epoch));
+                return Ok(ReadView { view, epoch });
             }
         }
     }
 
-    async fn view_once(
-        &self,
-        at: ReadOptions,
-        keys: Option<&[&[u8]]>,
-        arrived: Duration,
-    ) -> Result<(View, Epoch), Failure> {
+    async fn view_once(&self, at: ReadOptions, keys: Option<&[&[u8]]>, arrived: Duration) -> Result<ReadView, Failure> {
         let (store, epoch) = if at.stale {
             let store = self.driver.require_store()?;
             if self.reads.refuses_stale.load(Ordering::Acquire) {
@@ -287,7 +298,7 @@ impl Service {
             }
             (None, None) => store.view(),
         };
-        Ok((view, epoch))
+        Ok(ReadView { view, epoch })
     }
 
     /// Sets whether stale reads are refused. A new standby would report keys as absent that were archived long ago.
@@ -318,7 +329,7 @@ impl Service {
     pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadOptions) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
         let only = self.lists_keys().then(|| keys.iter().map(AsRef::as_ref).collect::<Vec<_>>());
         let read = || async {
-            let (view, epoch) = self.view_for(at, only.as_deref()).await?;
+            let ReadView { view, epoch } = self.view_for(at, only.as_deref()).await?;
             Ok((self.get_in(&view, at, keys).await?, view.lsn(), epoch))
         };
         self.past_overdue(at, read).await
@@ -436,7 +447,9 @@ impl Service {
             trace.end(result.as_ref().err().map(|f| f.code));
             // The metrics have the scan before its client sees its end.
             drop(trace);
-            if let (Err(f), Some(last)) = (result, last) {
+            if let Err(f) = result
+                && let Some(last) = last
+            {
                 last.send(Err(f));
             }
         });
@@ -444,7 +457,7 @@ impl Service {
     }
 
     async fn view_of_range(&self, range: &ScanRange, at: ReadOptions) -> Result<View, Failure> {
-        let (view, _) = self.view(at).await?;
+        let view = self.view(at).await?.view;
         check_range_not_torn(&view, at, range.keys.borrowed()).map(|()| view)
     }
 }

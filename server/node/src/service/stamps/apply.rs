@@ -73,8 +73,8 @@ pub(super) fn stamped(batch: &Batch, clock: StampClock, now: CommitTs, view: Opt
                 let stored = view.with_expired().scan(keyspace, range, false).map(|entry| entry.map(|e| e.key));
                 let just_put = put.range::<[u8], _>(range.bounds()).map(|k| Ok(k.to_vec()));
                 for key in stored.chain(just_put).take(tombstones_left) {
-                    in_ranges = in_ranges + 1;
-                    tombstones_left = tombstones_left - 1;
+                    in_ranges += 1;
+                    tombstones_left -= 1;
                     if in_ranges > RANGE_KEYS_MAX {
                         return Ok(None);
                     }
@@ -87,7 +87,11 @@ pub(super) fn stamped(batch: &Batch, clock: StampClock, now: CommitTs, view: Opt
 }
 
 fn leased_keys(batch: &Batch) -> Result<BTreeSet<Vec<u8>>> {
-    batch.iter().filter_map(|op| lease::attachment(&op).transpose()).map(|attached| Ok(attached?.1)).collect()
+    let mut keys = BTreeSet::new();
+    for op in batch.iter() {
+        keys.extend(lease::attachment(&op)?.map(|entry| entry.key));
+    }
+    Ok(keys)
 }
 
 /// Adds an increment to this cluster's part of a number. The caller has checked that the key has a number or no value. Returns

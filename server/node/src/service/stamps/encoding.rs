@@ -16,7 +16,7 @@ use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, KeyRange, Lsn, Result};
 
 use super::item::{self, CounterPart, LinkTime, OriginId, Payload, Stamp};
-use crate::service::metadata::{EtcdMetadata, PortableMetadata, next_field};
+use crate::service::metadata::{EtcdMetadata, Field, PortableMetadata, next_field};
 use crate::service::system_keys::SystemKey;
 
 /// The tombstones of deletes, by the user's key.
@@ -68,15 +68,15 @@ pub(crate) struct ItemReader {
 
 pub(super) fn stamp_field(stamp: Stamp) -> [u8; 14] {
     let mut field = [STAMP, 12, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
-    field[2..10].copy_from_slice(&stamp.0.to_le_bytes());
-    field[10..].copy_from_slice(&stamp.1.to_le_bytes());
+    field[2..10].copy_from_slice(&stamp.time.to_le_bytes());
+    field[10..].copy_from_slice(&stamp.origin.to_le_bytes());
     field
 }
 
 /// Returns the stamp in the metadata of a value or a tombstone. It is always the first field.
 pub(super) fn stamp_of(metadata: &[u8]) -> Option<Stamp> {
     let mut c = Cursor::new(metadata.strip_prefix(&[STAMP, 12])?);
-    Some(Stamp(c.u64().ok()?, c.u32().ok()?))
+    Some(Stamp { time: c.u64().ok()?, origin: c.u32().ok()? })
 }
 
 pub(crate) fn put_tombstone(batch: &mut Batch, key: &[u8], stamp: Stamp) -> Result<()> {
@@ -121,8 +121,14 @@ pub(crate) fn encode<T>(item: &Item, with: impl FnOnce(Value<'_>) -> T) -> T {
     with(Value { expiry: item.expiry.map(CommitTs), metadata: &metadata, data: &visible_value(item) })
 }
 
-/// Returns the number that the parts are added to, if a put has set one, and the parts.
-fn decode_parts(content: &[u8]) -> Result<(Option<i64>, BTreeMap<OriginId, CounterPart>)> {
+/// The content of the field [`PARTS`].
+struct StoredParts {
+    /// The number that the parts are added to, if a put has set one.
+    base: Option<i64>,
+    parts: BTreeMap<OriginId, CounterPart>,
+}
+
+fn decode_parts(content: &[u8]) -> Result<StoredParts> {
     let mut c = Cursor::new(content);
     let has_base = c.u8()? != 0;
     let base = i64::from_le_bytes(c.array()?);
@@ -130,7 +136,7 @@ fn decode_parts(content: &[u8]) -> Result<(Option<i64>, BTreeMap<OriginId, Count
     while !c.is_empty() {
         parts.insert(c.u32()?, CounterPart { sum: i64::from_le_bytes(c.array()?), first: c.u64()?, last: c.u64()? });
     }
-    Ok((has_base.then_some(base), parts))
+    Ok(StoredParts { base: has_base.then_some(base), parts })
 }
 
 impl ItemReader {
@@ -161,13 +167,13 @@ impl ItemReader {
         let mut is_leased = stamp.is_none() && self.old_leased.contains(key);
         let content =
             PutContent { data: envelope.slice_ref(data), fields: PortableMetadata::of(metadata)?.fields.into() };
-        let stamp = stamp.unwrap_or(Stamp(PRE_LINK_TIME, self.old_origin));
+        let stamp = stamp.unwrap_or(Stamp { time: PRE_LINK_TIME, origin: self.old_origin });
         let mut item = Item { stamp, value: Some(content), expiry: expiry.map(|e| e.0), parts: BTreeMap::new() };
         let mut fields = Cursor::new(metadata);
-        while let Some((tag, content)) = next_field(&mut fields)? {
+        while let Some(Field { tag, content }) = next_field(&mut fields)? {
             is_leased |= tag == LEASED;
             if tag == PARTS {
-                let (base, parts) = decode_parts(content)?;
+                let StoredParts { base, parts } = decode_parts(content)?;
                 item.parts = parts;
                 item.value = item.value.zip(base).map(|(v, base)| PutContent { data: base.to_string().into(), ..v });
             }

@@ -13,7 +13,11 @@ const PARTS_MAX: usize = 32;
 
 /// When and where a version was written. The default stands for "no value was written".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Stamp(pub LinkTime, pub OriginId);
+pub(crate) struct Stamp {
+    pub time: LinkTime,
+    /// Decides between two writes with the same time.
+    pub origin: OriginId,
+}
 
 /// What one origin has added to a number since the number was set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +70,7 @@ impl<V: Clone> StampedItem<V> {
     /// Adds an increment with this stamp to the part of its origin. `now` is a commit timestamp. Returns `None` if the new
     /// number must be written as a put instead, so that the last writer wins.
     #[must_use]
-    pub(crate) fn incremented(mut self, now: u64, Stamp(time, origin): Stamp, by: i64) -> Option<Self> {
+    pub(crate) fn incremented(mut self, now: u64, Stamp { time, origin }: Stamp, by: i64) -> Option<Self> {
         match self.expiry.take() {
             // Parts would outlive the number.
             Some(expiry) if expiry > now => return None,
@@ -84,6 +88,6 @@ impl<V: Clone> StampedItem<V> {
 
     #[must_use]
     pub(crate) fn newest(&self) -> LinkTime {
-        self.parts.values().map(|p| p.last).fold(self.stamp.0, LinkTime::max)
+        self.parts.values().map(|p| p.last).fold(self.stamp.time, LinkTime::max)
     }
 }

@@ -49,7 +49,7 @@ pub(super) struct StampClock {
 
 impl StampClock {
     const fn stamp(self, now: CommitTs) -> Stamp {
-        Stamp(now.0.saturating_add(self.ahead), self.origin)
+        Stamp { time: now.0.saturating_add(self.ahead), origin: self.origin }
     }
 }
 
@@ -64,10 +64,17 @@ enum StampMode {
     Starting,
 }
 
+/// A mode is known for one epoch, because another primary may have changed it since.
+#[derive(Clone, Copy, Debug)]
+struct ModeOfEpoch {
+    epoch: Epoch,
+    mode: StampMode,
+}
+
 /// The [`StampMode`] of the newest state, so that writes need not read it.
 #[derive(Debug, Default)]
 struct CachedMode {
-    mode: Option<(Epoch, StampMode)>,
+    mode: Option<ModeOfEpoch>,
     /// The last record that changes the mode. A transaction that runs without the lock may have read an older state.
     valid_from: Lsn,
 }
@@ -86,9 +93,12 @@ pub(crate) struct StampState {
 
 impl Default for StampState {
     fn default() -> Self {
-        let joined_at = AtomicU64::new(0);
-        let joins_at = AtomicU64::new(1);
-        Self { cached: Mutex::default(), joined_at, joins_at, is_trusted: watch::Sender::new(false) }
+        Self {
+            cached: Mutex::default(),
+            joined_at: AtomicU64::new(0),
+            joins_at: AtomicU64::new(1),
+            is_trusted: watch::Sender::new(false),
+        }
     }
 }
 
@@ -98,7 +108,7 @@ impl StampState {
     }
 
     fn cached_mode(&self, epoch: Epoch) -> Option<StampMode> {
-        self.cached().mode.filter(|(of, _)| *of == epoch).map(|(_, mode)| mode)
+        self.cached().mode.filter(|cached| cached.epoch == epoch).map(|cached| cached.mode)
     }
 
     /// Clears the cached mode. Each transaction that changes the origin, `ahead`, `joining` or the links must call it.
@@ -122,7 +132,7 @@ impl StampState {
         };
         let mut cached = self.cached();
         if newest.view().lsn() >= cached.valid_from {
-            cached.mode = Some((epoch, mode));
+            cached.mode = Some(ModeOfEpoch { epoch, mode });
         }
         Ok(mode)
     }

@@ -14,8 +14,11 @@ const SHARE_MIN: f64 = 0.02;
 /// An estimate must be this many times its standard error. Otherwise, a key would be blamed because it was drawn by chance.
 const ERRORS_MIN: f64 = 3.0;
 
-/// A sample, with the reads, writes, read bytes and written bytes per second that it stands for.
-type WeightedSample<'a> = (&'a Sample, [f64; 4]);
+struct WeightedSample<'a> {
+    sample: &'a Sample,
+    /// The reads, writes, read bytes and written bytes per second that the sample stands for.
+    rates: [f64; 4],
+}
 
 /// The keys that a name stands for. Names of equal length are processed from the last variant to the first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +36,7 @@ fn weighted(window: &SampleWindow, is_write: bool) -> impl Iterator<Item = Weigh
         } else {
             [sample.requests, 0.0, sample.bytes, 0.0]
         };
-        (sample, figures.map(|figure| figure / sample.chance / window.seconds))
+        WeightedSample { sample, rates: figures.map(|figure| figure / sample.chance / window.seconds) }
     })
 }
 
@@ -48,33 +51,33 @@ pub(super) fn find(reads: &SampleWindow, writes: &SampleWindow, separator: &[u8]
     let mut totals = [0.0; 4];
     // By the length of the name, its scope, and the name.
     let mut groups = BTreeMap::<_, Vec<WeightedSample<'_>>>::new();
-    for (sample, rates) in weighted(reads, false).chain(weighted(writes, true)) {
+    for WeightedSample { sample, rates } in weighted(reads, false).chain(weighted(writes, true)) {
         totals.iter_mut().zip(rates).for_each(|(total, rate)| *total += rate);
         let scope = if sample.is_prefix { Scope::Prefix } else { Scope::Key };
-        groups.entry((sample.name().len(), scope, sample.name())).or_default().push((sample, rates));
+        groups.entry((sample.name().len(), scope, sample.name())).or_default().push(WeightedSample { sample, rates });
     }
     let mut listed = Vec::new();
     while let Some(((_, scope, name), samples)) = groups.pop_last() {
         let is_notable = |n: usize| {
-            let sum: f64 = samples.iter().map(|(_, rates)| rates[n]).sum();
-            let variance: f64 = samples.iter().map(|(sample, rates)| (1.0 - sample.chance) * rates[n].powi(2)).sum();
+            let sum: f64 = samples.iter().map(|weighted| weighted.rates[n]).sum();
+            let variance: f64 =
+                samples.iter().map(|WeightedSample { sample, rates }| (1.0 - sample.chance) * rates[n].powi(2)).sum();
             sum > totals[n] * SHARE_MIN && sum >= ERRORS_MIN * variance.sqrt()
         };
         if (0..4).any(is_notable) {
-            listed.extend(samples.into_iter().map(
-                |(Sample { sender, .. }, [reads, writes, read_bytes, written_bytes])| {
-                    let rates = Some(v1::Rates { reads, writes, read_bytes, written_bytes });
-                    let callers =
-                        vec![v1::BusyCaller { user: sender.user.clone(), address: sender.address_text(), rates }];
-                    v1::BusyKey {
-                        name: name.to_vec().into(),
-                        is_prefix: scope != Scope::Key,
-                        is_rest: scope == Scope::Rest,
-                        rates,
-                        callers,
-                    }
-                },
-            ));
+            listed.extend(samples.into_iter().map(|WeightedSample { sample, rates }| {
+                let sender = &sample.sender;
+                let [reads, writes, read_bytes, written_bytes] = rates;
+                let rates = Some(v1::Rates { reads, writes, read_bytes, written_bytes });
+                let callers = vec![v1::BusyCaller { user: sender.user.clone(), address: sender.address_text(), rates }];
+                v1::BusyKey {
+                    name: name.to_vec().into(),
+                    is_prefix: scope != Scope::Key,
+                    is_rest: scope == Scope::Rest,
+                    rates,
+                    callers,
+                }
+            }));
         } else if scope != Scope::Rest {
             let parent = parent(name, separator);
             let scope = if parent.is_empty() { Scope::Rest } else { Scope::Prefix };

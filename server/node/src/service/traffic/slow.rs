@@ -49,10 +49,17 @@ pub struct SlowRequest {
     pub error: Option<&'static str>,
 }
 
+#[derive(Debug)]
+struct KeptRequest {
+    ended: Instant,
+    took: Duration,
+    request: SlowRequest,
+}
+
 #[derive(Debug, Default)]
 struct List {
-    /// Each request with its end time and duration. The last `of_period` are from the current period.
-    requests: VecDeque<(Instant, Duration, SlowRequest)>,
+    /// The last `of_period` are from the current period.
+    requests: VecDeque<KeptRequest>,
     of_period: usize,
     period_end: Option<Instant>,
     /// A request of the current period is kept only if it took longer than this.
@@ -69,12 +76,12 @@ impl List {
             self.period_end = Some(now + PERIOD);
             self.of_period = 0;
         }
-        self.requests.push_back((now, took, request));
+        self.requests.push_back(KeptRequest { ended: now, took, request });
         self.of_period += 1;
         let first = self.requests.len() - self.of_period;
         let period = &mut self.requests.make_contiguous()[first..];
-        period.sort_by_key(|(_, took, _)| std::cmp::Reverse(*took));
-        self.floor = period.get(OF_PERIOD_MAX - 1).map_or(Duration::ZERO, |(_, took, _)| *took);
+        period.sort_by_key(|kept| std::cmp::Reverse(kept.took));
+        self.floor = period.get(OF_PERIOD_MAX - 1).map_or(Duration::ZERO, |kept| kept.took);
         if self.of_period > OF_PERIOD_MAX {
             self.of_period -= 1;
             self.requests.pop_back();
@@ -98,7 +105,7 @@ impl SlowLog {
     pub(super) fn list(&self, node_id: u64, now: Instant, now_us: u64) -> Vec<v1::SlowRequest> {
         let mut all = Vec::new();
         for (list, operation) in self.0.iter().zip(NAMES) {
-            all.extend(list.lock().requests.iter().map(|(ended, took, request)| {
+            all.extend(list.lock().requests.iter().map(|KeptRequest { ended, took, request }| {
                 let (key, end) = match request.keys.first() {
                     OperationKeys::Key(key) => (key, None),
                     OperationKeys::Range(range) => (range.start, Some(range.end.encoded().to_vec().into())),

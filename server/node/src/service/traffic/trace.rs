@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
-use mainstay_engine::{Epoch, Lsn};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{Execution, KeySummary, Kind, RequestCount, RequestSender, SlowRequest};
 use crate::metrics::RequestKind;
-use crate::service::{Code, Entry, Failure, ReadOptions, Service, Write, WriteOutcome};
+use crate::service::{Code, Failure, GetResult, ReadOptions, Service, Write, WriteOutcome};
 
 /// The duration, entry counts and result of one request. Dropping it reports them.
 #[derive(Debug)]
@@ -21,8 +20,15 @@ pub struct RequestTrace {
     sender: RequestSender,
     keys: KeySummary,
     /// `None` for a part of another request.
-    count: Option<(RequestKind, RequestCount)>,
+    count: Option<CountedAs>,
     progress: Mutex<Progress>,
+}
+
+/// How a request counts in the metrics.
+#[derive(Debug)]
+struct CountedAs {
+    kind: RequestKind,
+    count: RequestCount,
 }
 
 #[derive(Debug, Default)]
@@ -37,13 +43,16 @@ struct Progress {
 
 /// Adds the time until it is dropped to a trace.
 #[derive(Debug)]
-pub struct TraceTimer<'a>(&'a RequestTrace, Instant);
+pub struct TraceTimer<'a> {
+    trace: &'a RequestTrace,
+    began: Instant,
+}
 
 impl RequestTrace {
     /// Starts a timer that adds to the duration of the request until it is dropped.
     #[must_use]
     pub fn timer(&self) -> TraceTimer<'_> {
-        TraceTimer(self, Instant::now())
+        TraceTimer { trace: self, began: Instant::now() }
     }
 
     /// Sets the result. A scan that has started well can still fail.
@@ -76,14 +85,14 @@ impl RequestTrace {
 
 impl Drop for TraceTimer<'_> {
     fn drop(&mut self) {
-        self.0.progress.lock().took += self.1.elapsed();
+        self.trace.progress.lock().took += self.began.elapsed();
     }
 }
 
 impl Drop for RequestTrace {
     fn drop(&mut self) {
         let Progress { took, examined, returned, result } = *self.progress.get_mut();
-        if let Some((kind, count)) = self.count.take() {
+        if let Some(CountedAs { kind, count }) = self.count.take() {
             let failure = result.map_or(Some(kind.code_if_abandoned()), Result::err);
             count.executed(Execution { kind, took, failure });
         }
@@ -108,7 +117,7 @@ impl Service {
             Kind::History => RequestKind::Other,
         };
         let mut trace = self.trace_part(kind, sender, keys);
-        trace.count = Some((counted_as, RequestCount::current(self, counted_as)));
+        trace.count = Some(CountedAs { kind: counted_as, count: RequestCount::current(self, counted_as) });
         trace
     }
 
@@ -127,14 +136,14 @@ impl Service {
         origin: RequestSender,
         keys: &[impl AsRef<[u8]>],
         at: ReadOptions,
-    ) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
+    ) -> Result<GetResult, Failure> {
         let trace = self.trace(Kind::Get, origin, KeySummary::of_keys(keys));
         let _timer = trace.timer();
-        let result = self.get(keys, at).await;
+        let result = self.get(keys, at).await.map(|(entries, lsn, epoch)| GetResult { entries, lsn, epoch });
         trace.end(result.as_ref().err().map(|f| f.code));
-        if let Ok((found, ..)) = &result {
-            trace.returned(found.len());
-            self.traffic.get(trace.sender(), keys, found.iter().map(|entry| (&*entry.key, entry.value.len())));
+        if let Ok(GetResult { entries, .. }) = &result {
+            trace.returned(entries.len());
+            self.traffic.get(trace.sender(), keys, entries.iter().map(|entry| (&*entry.key, entry.value.len())));
         }
         result
     }

@@ -43,8 +43,21 @@ impl StoredValue {
     }
 }
 
-/// The value of a key before a change and its LSN, if there was one.
-pub(super) type PreviousValue = Option<(Lsn, StoredValue)>;
+/// The value of a key before a change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PreviousValue {
+    /// LSN of the record that wrote the value.
+    pub lsn: Lsn,
+    /// The value.
+    pub value: StoredValue,
+}
+
+/// What one watch has read for all others.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct SharedRead {
+    pub(super) key: Bytes,
+    pub(super) previous: Option<PreviousValue>,
+}
 
 /// One operation of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +90,7 @@ pub struct RecordChange {
     /// The memory that the change holds.
     pub(super) bytes: usize,
     /// A key and its previous value, which one watch has read for all others. The value has at most `bytes`.
-    pub(super) shared: Arc<OnceLock<(Bytes, PreviousValue)>>,
+    pub(super) shared: Arc<OnceLock<SharedRead>>,
 }
 
 impl RecordChange {

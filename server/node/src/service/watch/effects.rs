@@ -12,7 +12,7 @@ use mainstay_engine::tree::{Scan, View};
 use mainstay_engine::{Error, KeyBound, KeyRange, Lsn};
 use mainstay_replication::driver::Driver;
 
-use super::change::{ChangeOperation, PreviousValue, RecordChange, StoredValue};
+use super::change::{ChangeOperation, PreviousValue, RecordChange, SharedRead, StoredValue};
 use crate::service::{Failure, RoleChecks, Service};
 
 /// The effects that a watch asks for.
@@ -35,8 +35,8 @@ pub struct KeyEffect {
     pub key: Bytes,
     /// The new value, or `None` if the key was deleted.
     pub value: Option<StoredValue>,
-    /// The value before and its LSN, if there was one and it is wanted.
-    pub previous: Option<(Lsn, StoredValue)>,
+    /// The value before, if there was one and it is wanted.
+    pub previous: Option<PreviousValue>,
 }
 
 impl Service {
@@ -71,7 +71,7 @@ impl Effects<'_> {
         let lsn = self.change.lsn;
         let previous = |lsn, envelope: &[u8]| -> Result<_, Error> {
             Ok(if filter.previous {
-                Some((lsn, StoredValue::decode(&Bytes::copy_from_slice(envelope))?))
+                Some(PreviousValue { lsn, value: StoredValue::decode(&Bytes::copy_from_slice(envelope))? })
             } else {
                 None
             })
@@ -108,18 +108,20 @@ impl Effects<'_> {
     }
 
     /// Returns the value that a put has replaced. Most records put one key, which all watches then read only once.
-    fn replaced(&mut self, key: &Bytes) -> Result<PreviousValue, Failure> {
-        if let Some((_, previous)) = self.change.shared.get().filter(|shared| shared.0 == *key) {
-            return Ok(previous.clone());
+    fn replaced(&mut self, key: &Bytes) -> Result<Option<PreviousValue>, Failure> {
+        if let Some(shared) = self.change.shared.get().filter(|shared| shared.key == *key) {
+            return Ok(shared.previous.clone());
         }
         let found = self.before()?.get(Keyspace::USER, key).map_err(Failure::of_read)?;
         let is_small = found.as_ref().is_none_or(|found| found.envelope.len() <= self.change.bytes);
         let previous = match found {
-            Some(found) => Some((found.lsn, StoredValue::decode(&Bytes::from(found.envelope))?)),
+            Some(found) => {
+                Some(PreviousValue { lsn: found.lsn, value: StoredValue::decode(&Bytes::from(found.envelope))? })
+            }
             None => None,
         };
         if is_small {
-            self.change.shared.get_or_init(|| (key.clone(), previous.clone()));
+            self.change.shared.get_or_init(|| SharedRead { key: key.clone(), previous: previous.clone() });
         }
         Ok(previous)
     }

@@ -28,7 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::read::undone;
 use super::{Code, Failure, Service};
 use crate::service::RoleChecks;
-pub use change::{ChangeOperation, RecordChange, StoredValue};
+pub use change::{ChangeOperation, PreviousValue, RecordChange, StoredValue};
 pub use effects::{EffectFilter, KeyEffect};
 pub(super) use feed::WatchFeed;
 pub(crate) use feed::read_log;

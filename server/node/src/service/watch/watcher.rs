@@ -58,6 +58,13 @@ impl ChangePage {
     pub const SMALL: usize = 16 << 10;
 }
 
+/// The next changes of a watch, before their memory is counted.
+struct NextChanges<T> {
+    changes: Vec<T>,
+    /// The watch has no further changes up to this LSN.
+    last: Lsn,
+}
+
 impl Service {
     /// Returns an empty set of watches.
     ///
@@ -190,7 +197,7 @@ impl Watcher {
     /// Returns the next page, or its size if it must wait for memory.
     fn try_read(&mut self, id: i64, upto: Lsn, has_memory: bool) -> Result<Result<ChangePage, usize>, Failure> {
         let must_wait = |service: &Service| !has_memory && service.streams.are_too_many();
-        let (changes, last) =
+        let NextChanges { changes, last } =
             self.read_now(id, upto, if must_wait(&self.service) { ChangePage::SMALL } else { CHUNK_BYTES })?;
         let bytes = changes.iter().map(|change| change.bytes).sum();
         if must_wait(&self.service) && changes.iter().any(|change| change.bytes > ChangePage::SMALL) {
@@ -199,24 +206,25 @@ impl Watcher {
         Ok(Ok(ChangePage { changes, last, guard: self.service.streams.count(bytes) }))
     }
 
-    fn read_now(&mut self, id: i64, upto: Lsn, bytes_max: usize) -> Result<(Vec<RecordChange>, Lsn), Failure> {
+    fn read_now(&mut self, id: i64, upto: Lsn, bytes_max: usize) -> Result<NextChanges<RecordChange>, Failure> {
         let state = self.feed.state();
         let key = self.key(id);
         let Some((watch, &unread)) = state.watches.get(&key).zip(state.unread.get(&key)) else {
-            return Ok((Vec::new(), Lsn::ZERO));
+            return Ok(NextChanges { changes: Vec::new(), last: Lsn::ZERO });
         };
         let range = watch.range.clone();
         let upto = upto.min(unread.last);
         let queued = state.queued(watch, unread.first).map(|queued| first_of(queued, upto, bytes_max));
         drop(state);
-        if let Some((records, last)) = queued {
-            return Ok((records.iter().filter_map(|change| change.within(&range)).collect(), last));
+        if let Some(NextChanges { changes, last }) = queued {
+            let changes = changes.iter().filter_map(|change| change.within(&range)).collect();
+            return Ok(NextChanges { changes, last });
         }
         let chunk = match read_log(&self.store, &mut self.reader, unread.first, upto, bytes_max) {
             Err(gone @ Error::LogGone { oldest, .. }) if unread.first < oldest && self.may_rebuild => {
                 let last = upto.min(oldest.prev());
                 let rebuilt = block_in_place(|| rebuild(&self.store, &range, unread.first, last));
-                return Ok((rebuilt.map_err(Failure::of_read)?.ok_or(gone)?, last));
+                return Ok(NextChanges { changes: rebuilt.map_err(Failure::of_read)?.ok_or(gone)?, last });
             }
             chunk => chunk?,
         };
@@ -228,7 +236,7 @@ impl Watcher {
                 changes.extend(RecordChange::decode(&record)?.within(&range));
             }
         }
-        Ok((changes, chunk.last))
+        Ok(NextChanges { changes, last: chunk.last })
     }
 
     /// Marks the changes of a watch up to an LSN as read.
@@ -259,20 +267,20 @@ impl Drop for Watcher {
     }
 }
 
-/// Returns the first records up to LSN `upto` that fit into `bytes_max`, but at least one, and the LSN that they reach.
+/// Returns the first records up to LSN `upto` that fit into `bytes_max`, but at least one.
 fn first_of<'a>(
     queued: impl Iterator<Item = &'a Arc<RecordChange>>,
     upto: Lsn,
     bytes_max: usize,
-) -> (Vec<Arc<RecordChange>>, Lsn) {
+) -> NextChanges<Arc<RecordChange>> {
     let mut records: Vec<Arc<RecordChange>> = Vec::new();
     let mut bytes = 0;
     for change in queued.take_while(|change| change.lsn <= upto) {
         bytes += change.bytes;
         if let Some(last) = records.last().map(|last| last.lsn).filter(|_| bytes > bytes_max) {
-            return (records, last);
+            return NextChanges { changes: records, last };
         }
         records.push(Arc::clone(change));
     }
-    (records, upto)
+    NextChanges { changes: records, last: upto }
 }

@@ -1,7 +1,7 @@
 //! What this process knows about the acknowledgements that it gave as a primary.
 //!
 //! The log cannot say that: a write may be acknowledged before its commit, or long after its timestamp. Nothing here is stored, so a
-//! write of another process counts as acknowledged from its timestamp on \[I16\].
+//! write of another process counts as acknowledged from its timestamp on. A later time would understate the risk \[I16\].
 
 use std::collections::VecDeque;
 
@@ -10,6 +10,7 @@ use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
 use mainstay_replication::driver::{Driver, RoleName, RoleView};
 use parking_lot::Mutex;
 
+use super::EpochLsn;
 use crate::service::RoleChecks;
 
 const EPOCHS_MAX: usize = 16;
@@ -20,14 +21,21 @@ pub(crate) struct AckHistory {
     /// The last epochs that this process has led, the newest one first. Some may have committed nothing.
     roles: Mutex<VecDeque<RoleView>>,
     early: Mutex<EarlyAcks>,
-    /// Ascending pairs of an LSN and a time at which no later record was acknowledged yet.
-    samples: Mutex<VecDeque<(Lsn, CommitTs)>>,
+    /// In ascending order.
+    samples: Mutex<VecDeque<AckSample>>,
+}
+
+/// At `time`, no record after `last` was acknowledged yet.
+#[derive(Debug)]
+struct AckSample {
+    last: Lsn,
+    time: CommitTs,
 }
 
 /// Acknowledgements before the commit, with the level `local` or within `max_lag`.
 #[derive(Debug, Default)]
 struct EarlyAcks {
-    last: (Epoch, Lsn),
+    last: EpochLsn,
     has_ended: bool,
 }
 
@@ -55,14 +63,14 @@ impl AckHistory {
 
     /// Whether a client may have an acknowledgement for a write that was never committed.
     pub(crate) fn may_have_acknowledged(&self, write: Position) -> bool {
-        !self.has_led(write.epoch) || (write.epoch, write.lsn) <= self.early.lock().last
+        !self.has_led(write.epoch) || (EpochLsn { epoch: write.epoch, lsn: write.lsn }) <= self.early.lock().last
     }
 
     /// Notes that an uncommitted write is about to be acknowledged. Returns false if it must not be.
     pub(super) fn allow_early(&self, epoch: Epoch, lsn: Lsn) -> bool {
         let mut early = self.early.lock();
         if !early.has_ended {
-            early.last = early.last.max((epoch, lsn));
+            early.last = early.last.max(EpochLsn { epoch, lsn });
         }
         !early.has_ended
     }
@@ -79,13 +87,13 @@ impl AckHistory {
 
     /// The last write that was acknowledged before its commit, until the first commit of a later epoch includes or removes it.
     fn last_early(&self, store: &Store) -> Lsn {
-        let (epoch, lsn) = self.early.lock().last;
+        let EpochLsn { epoch, lsn } = self.early.lock().last;
         if store.tree().applied().epoch > epoch { Lsn::ZERO } else { lsn }
     }
 
     /// If a later epoch has removed acknowledged writes, returns the earliest time of their acknowledgement, and when it began.
     pub(crate) fn lost(&self, store: &Store) -> Option<(CommitTs, CommitTs)> {
-        let (epoch, lsn) = self.early.lock().last;
+        let EpochLsn { epoch, lsn } = self.early.lock().last;
         let (_, start) = store.tree().epoch_history().into_iter().find(|(later, _)| *later > epoch)?;
         let (_, began) = store.tree().epoch_start_after(start.prev()).filter(|_| start <= lsn)?;
         Some((self.unacknowledged_at(start)?, began))
@@ -96,13 +104,13 @@ impl AckHistory {
         let time = store.time();
         let last = self.last_early(store).max(store.committed().get());
         let mut samples = self.samples.lock();
-        while samples.back().is_some_and(|(lsn, _)| *lsn >= last) {
+        while samples.back().is_some_and(|sample| sample.last >= last) {
             samples.pop_back();
         }
         if samples.len() == SAMPLES_MAX {
             samples.pop_front();
         }
-        samples.push_back((last, time));
+        samples.push_back(AckSample { last, time });
     }
 
     /// Returns a time before which neither this write nor a later one was acknowledged.
@@ -117,6 +125,6 @@ impl AckHistory {
 
     /// The last known time at which this process had acknowledged neither this record nor a later one.
     pub(crate) fn unacknowledged_at(&self, first: Lsn) -> Option<CommitTs> {
-        self.samples.lock().iter().rfind(|(lsn, _)| *lsn < first).map(|(_, time)| *time)
+        self.samples.lock().iter().rfind(|sample| sample.last < first).map(|sample| sample.time)
     }
 }

@@ -10,7 +10,7 @@ use mainstay_engine::{CommitTs, Epoch, Error, Lsn, Position, expiry};
 
 use super::acknowledge::indeterminate_failure;
 use super::ranges::RangeChecker;
-use super::request::{OperationResults, Precondition};
+use super::request::{Increment, OperationResults, Precondition};
 use super::session::{self, AttemptKind};
 use super::transaction::{decide_and_append, etcd_field};
 use super::{EpochLsn, ExecutedWrite, RejectedWrite};
@@ -71,7 +71,10 @@ pub(super) fn append_as_transaction(
 /// Returns an LSN at which no key that a write rewrites had a value, as is usual in an import. The transaction then needs no table
 /// for them. Otherwise, it would run up to three times, and look up each key in each run.
 fn rewritten_keys_absent_at(store: &Store, write: &Write) -> Option<Lsn> {
-    let view = (!write.rewrites.is_empty()).then(|| store.view())?;
+    if write.rewrites.is_empty() {
+        return None;
+    }
+    let view = store.view();
     // Errors can be ignored here, because the transaction runs into them again.
     let is_absent = |key| matches!(view.get_with(Keyspace::USER, key, |_, _| ()), Ok(None));
     write.rewrites.iter().all(|rewrite| is_absent(write.rewritten(&rewrite.key))).then(|| view.lsn())
@@ -110,7 +113,7 @@ fn execute(
     batch.clone_from(&write.batch);
     batch.reserve(write.rewrites.iter().map(|r| r.key.len() + r.value.len() + REWRITE_OVERHEAD).sum());
     let skipped = rewrite(newest, write, absent_at, batch)?;
-    let sums = write.increments.iter().map(|(key, by)| increment(newest, key, *by, clock, batch));
+    let sums = write.increments.iter().map(|Increment { key, by }| increment(newest, key, *by, clock, batch));
     let results = OperationResults { incremented: sums.collect::<Result<_, _>>()?, skipped };
     // A write needs a record for its acknowledgement, even if all its keys were skipped.
     if write.has_results() && (write.id.session != 0 || batch.is_empty()) {

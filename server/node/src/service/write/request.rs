@@ -139,6 +139,12 @@ pub fn deadline_after(arrived: Instant, timeout: Option<Duration>) -> Instant {
 }
 
 #[derive(Debug)]
+pub(super) struct Increment {
+    pub(super) key: Vec<u8>,
+    pub(super) by: i64,
+}
+
+#[derive(Debug)]
 pub(super) struct Rewrite {
     /// Where key and value are in [`Write::rewritten`].
     pub(super) key: Range<usize>,
@@ -161,8 +167,7 @@ pub struct Write {
     only_deletes: bool,
     pub(in crate::service) batch: Batch,
     pub(in crate::service) conditions: Vec<Precondition>,
-    /// The numbers to increment, and by how much.
-    pub(super) increments: Vec<(Vec<u8>, i64)>,
+    pub(super) increments: Vec<Increment>,
     pub(super) rewrites: Vec<Rewrite>,
     rewritten: Vec<u8>,
     pub(super) terms: AckTerms,
@@ -272,7 +277,7 @@ impl Write {
             _ => None,
         });
         let rewrites = self.rewrites.iter().map(|rewrite| self.rewritten(&rewrite.key));
-        conditions.chain(rewrites).chain(self.increments.iter().map(|(key, _)| &**key))
+        conditions.chain(rewrites).chain(self.increments.iter().map(|increment| &*increment.key))
     }
 
     pub(super) fn ranges(&self) -> impl Iterator<Item = &ScannedRange> {
@@ -284,7 +289,7 @@ impl Write {
 
     pub(super) fn admission_request(&self) -> AdmissionRequest {
         let rewrites = self.rewrites.iter().map(|r| r.key.len() + r.value.len() + r.metadata.fields.len());
-        let increments = self.increments.iter().map(|(key, _)| key.len());
+        let increments = self.increments.iter().map(|increment| increment.key.len());
         let bytes = self.batch.encoded_len() + rewrites.chain(increments).sum::<usize>();
         let mut admission = AdmissionRequest::new(self.source, bytes, self.deadline);
         admission.needs_archive = self.terms.ack == Ack::Archived;
@@ -337,7 +342,7 @@ impl Write {
                     let text = format!("a write can have at most {INCREMENTS_MAX} increments; use several writes");
                     return Err(Failure::limit_exceeded(text));
                 }
-                self.increments.push((key.to_vec(), by));
+                self.increments.push(Increment { key: key.to_vec(), by });
                 Ok(())
             }
             Operation::Delete(key) => self.batch.delete(key).map(drop),

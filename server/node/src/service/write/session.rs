@@ -21,8 +21,15 @@ const SESSIONS_MAX: usize = 1 << 16;
 #[derive(Debug, Default)]
 pub(super) struct RecentSessions(Mutex<HashMap<u64, Arc<LastWrite>>>);
 
-/// The sequence number of a session's last write, if it is known. It is valid in one epoch of this node as primary.
-type LastWrite = Mutex<Option<(Epoch, u64)>>;
+/// A session's last write, if it is known.
+type LastWrite = Mutex<Option<KnownWrite>>;
+
+#[derive(Debug)]
+struct KnownWrite {
+    /// The write is the last one only in this epoch, because another primary may have executed later ones.
+    epoch: Epoch,
+    sequence: u64,
+}
 
 /// Whether the log may already contain a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,9 +54,9 @@ impl RecentSessions {
         // Hold the lock until the write is in the log, so that a concurrent retry finds it there. Each session has its
         // own lock, because `append` may wait for a disk.
         let mut last = session.lock();
-        let is_first = last.take().is_some_and(|(known_in, sequence)| known_in == epoch && sequence < id.sequence);
+        let is_first = last.take().is_some_and(|known| known.epoch == epoch && known.sequence < id.sequence);
         let appended = append(if is_first { AttemptKind::First } else { AttemptKind::Unknown })?;
-        *last = Some((epoch, id.sequence));
+        *last = Some(KnownWrite { epoch, sequence: id.sequence });
         Ok(appended)
     }
 

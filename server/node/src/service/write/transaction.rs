@@ -147,7 +147,7 @@ impl Service {
             return Err(Failure::not_ready(text));
         }
         // In another epoch, other records may have replaced those that the transaction read.
-        let (_, now) = self.view(ReadOptions::default()).await?;
+        let now = self.view(ReadOptions::default()).await?.epoch;
         if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
     }
 }

@@ -172,7 +172,7 @@ impl EtcdApi {
         used: &UsedKeys<'_>,
         trace: &RequestTrace,
     ) -> Result<TxnResponse, Error> {
-        let (view, _) = self.service().view(ReadOptions::default()).await?;
+        let view = self.service().view(ReadOptions::default()).await?.view;
         if let Some(range) = KeySpan::around(&used.reads) {
             check_range_not_torn(&view, ReadOptions::default(), range.borrowed())?;
         }

@@ -60,7 +60,7 @@ pub(super) fn parts(
 }
 
 fn event(KeyEffect { lsn, key, value, previous }: KeyEffect) -> Result<Event, Error> {
-    let prev_kv = previous.map(|(lsn, value)| key_value(key.clone(), lsn, value)).transpose()?;
+    let prev_kv = previous.map(|previous| key_value(key.clone(), previous.lsn, previous.value)).transpose()?;
     let (kind, kv) = match value {
         Some(value) => (EventType::Put, key_value(key, lsn, value)?),
         None => (EventType::Delete, KeyValue { key, mod_revision: revision(lsn), ..KeyValue::default() }),

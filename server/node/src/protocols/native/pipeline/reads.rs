@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Answer, ReadyReplies, Ticket, UnansweredRequests, kv};
 use crate::net::ReplyBudget;
 use crate::service::traffic::{KeySummary, RequestSender, SlowRequest};
-use crate::service::{DISK_READS_MAX, Entry, EntryArena, Failure, ReadOptions, Service, not_arrived};
+use crate::service::{DISK_READS_MAX, Entry, EntryArena, Failure, ReadOptions, ReadView, Service, not_arrived};
 
 /// Maximum size of the answers in a message, in bytes. A larger answer gets a message of its own.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -54,7 +54,7 @@ impl Source {
         let keys = || reads.iter().flat_map(|read| &read.keys).map(|key| &key[..]).collect::<Vec<_>>();
         let keys = service.lists_keys().then(keys);
         let view = service.view_for(at, keys.as_deref());
-        let (view, epoch) = match at.lsn.zip(reads.iter().map(|read| read.deadline).max()) {
+        let ReadView { view, epoch } = match at.lsn.zip(reads.iter().map(|read| read.deadline).max()) {
             Some((lsn, end)) if at.stale => timeout_at(end, view).await.map_err(|_| not_arrived(lsn))??,
             _ => view.await?,
         };
