@@ -5,6 +5,40 @@
 //!
 //! A cluster can also lack a version because it has forgotten it: its disks were rolled back, or its time is ahead. So
 //! absence removes a version only from a cluster that has missed a delete \[I15\]. Otherwise the version is sent again.
+//!
+//! # Example
+//!
+//! Cluster A writes with origin 1, and cluster B with origin 2. The stamp `20@2` is the time 20 of origin 2. The version vector
+//! `{1: 10, 2: 20}` says that a cluster has seen the writes of origin 1 up to time 10, and those of origin 2 up to time 20.
+//!
+//! **An overwrite.** A has put `a`. B has pulled that value, and has then put `b`.
+//!
+//! | | item | seen |
+//! |---|---|---|
+//! | A | `a` at `10@1` | `{1: 10}` |
+//! | B | `b` at `20@2` | `{1: 10, 2: 20}` |
+//!
+//! B has seen `10@1` and has a later put, so `a` is gone. A has not seen `20@2`, so `b` is new. The result is `b`, without a loser.
+//!
+//! **A conflict.** Both clusters had `b`. A has put `c`, and B has put `d` before it could pull `c`.
+//!
+//! | | item | seen |
+//! |---|---|---|
+//! | A | `c` at `30@1` | `{1: 30, 2: 20}` |
+//! | B | `d` at `31@2` | `{1: 10, 2: 31}` |
+//!
+//! Neither cluster has seen the other's stamp, so neither value is gone. The higher stamp wins in both clusters: the result is `d`,
+//! and `c` is a loser, which goes into the list of conflicts. The stamps alone could not tell this case from the overwrite.
+//!
+//! **A counter.** Both clusters had the number 5. A has added 1, and B has added 2. An increment keeps the stamp of the number,
+//! and goes into the *part* of its origin.
+//!
+//! | | item | seen |
+//! |---|---|---|
+//! | A | 5 at `40@1`, and the part +1 at `50@1` | `{1: 50, 2: 31}` |
+//! | B | 5 at `40@1`, and the part +2 at `51@2` | `{1: 40, 2: 51}` |
+//!
+//! The stamps are equal, and each part is new to the other cluster. The result has both parts, so clients read 8. Nothing is lost.
 
 use super::version_vectors::VersionVector;
 use crate::service::stamps::item::{Stamp, StampedItem};
@@ -33,6 +67,7 @@ pub(super) fn merge<V: Clone>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyStat
     let nothing = StampedItem::default();
     let my = mine.item.unwrap_or(&nothing);
     let their = theirs.item.unwrap_or(&nothing);
+    // A cluster that has not seen a removed tombstone may still hold the value which that tombstone has deleted.
     let has_missed = |holder: &KeyState<'_, V>, other: &KeyState<'_, V>| !holder.seen.covers_all(other.removed);
     // Gone wins. But each cluster removes its own tombstones and expired values, because other clusters may still need them.
     let my_rest = match my.has_ended(now) {
@@ -49,6 +84,7 @@ pub(super) fn merge<V: Clone>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyStat
         true => (their_rest, my_rest),
         false => (my_rest, their_rest),
     };
+    // Only its origin adds to a part, so the part with the later increment includes the other one.
     let mut parts = std::mem::take(&mut winner.parts);
     for (origin, part) in std::mem::take(&mut loser.parts) {
         let newest = parts.entry(origin).or_insert(part);
@@ -56,12 +92,14 @@ pub(super) fn merge<V: Clone>(now: u64, mine: &KeyState<'_, V>, theirs: &KeyStat
             *newest = part;
         }
     }
+    // The same put or delete on both sides is no conflict.
     if loser.stamp == winner.stamp {
         loser = StampedItem::default();
     }
     // What was added before the number was set is lost with the old number.
     (winner.parts, loser.parts) = parts.into_iter().partition(|(_, part)| part.first > winner.stamp.time);
 
+    // A cluster that has seen a write of the result and lacks it has forgotten that write. Only a new message brings it back.
     let lacks =
         |item: &StampedItem<V>, seen: &VersionVector| stamps(&winner).any(|s| seen.covers(s) && !explains(item, s));
     let they_lack = lacks(their, theirs.seen) && (theirs.item.is_some() || !winner.has_ended(now));
@@ -110,4 +148,41 @@ fn unexplained<V: Clone>(item: &StampedItem<V>, winner: &StampedItem<V>) -> Stam
     rest.parts.clone_from(&item.parts);
     rest.parts.retain(|origin, part| !explains(winner, Stamp { time: part.first, origin: *origin }));
     rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Item = StampedItem<&'static str>;
+
+    fn put(value: &'static str, time: u64, origin: u32) -> Item {
+        Item { stamp: Stamp { time, origin }, value: Some(value), ..Item::default() }
+    }
+
+    /// Merges in both directions. Each cluster is its item, and the times of the origins 1 and 2 that it has seen.
+    fn check(a: (&Item, [u64; 2]), b: (&Item, [u64; 2]), result: &Item, losers: &[Item]) {
+        let removed = VersionVector::default();
+        let [seen_by_a, seen_by_b] = [a.1, b.1].map(|times| VersionVector((1..).zip(times).collect()));
+        let a = KeyState { item: Some(a.0), seen: &seen_by_a, removed: &removed };
+        let b = KeyState { item: Some(b.0), seen: &seen_by_b, removed: &removed };
+        for merged in [merge(100, &a, &b), merge(100, &b, &a)] {
+            assert_eq!(merged.item.as_ref(), Some(result));
+            assert_eq!(merged.losers, losers);
+        }
+    }
+
+    #[test]
+    fn the_example_of_the_module_comment_holds() {
+        let b = put("b", 20, 2);
+        check((&put("a", 10, 1), [10, 0]), (&b, [10, 20]), &b, &[]);
+
+        let d = put("d", 31, 2);
+        check((&put("c", 30, 1), [30, 20]), (&d, [10, 31]), &d, &[put("c", 30, 1)]);
+
+        let add = |item: Item, by, time, origin| item.incremented(0, Stamp { time, origin }, by).unwrap();
+        let at_a = add(put("5", 40, 1), 1, 50, 1);
+        let at_b = add(put("5", 40, 1), 2, 51, 2);
+        check((&at_a, [50, 31]), (&at_b, [40, 51]), &add(at_a.clone(), 2, 51, 2), &[]);
+    }
 }
