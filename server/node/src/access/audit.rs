@@ -57,11 +57,16 @@ pub(super) struct AuditLog {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The open file and its length.
-    file: Option<(Arc<dyn File>, u64)>,
+    file: Option<OpenFile>,
     /// The refusals that were written after `since`, a time of the monotonic clock.
     refusals: BTreeSet<AuditEntry>,
     since: Duration,
+}
+
+#[derive(Debug)]
+struct OpenFile {
+    file: Arc<dyn File>,
+    len: u64,
 }
 
 impl AuditLog {
@@ -105,24 +110,22 @@ impl AuditLog {
     fn append(&self, state: &mut State, line: &[u8]) -> io::Result<()> {
         let fs = &self.env.fs;
         let path = self.dir.join(AUDIT_FILE);
-        let (file, len) = match state.file.take() {
+        let mut open = match state.file.take() {
             Some(open) => open,
             None => {
                 let mode = if fs.exists(&path)? { OpenMode::Write } else { OpenMode::CreateNew };
                 let file = fs.open(&path, mode)?;
-                let len = file.len()?;
-                (file, len)
+                OpenFile { len: file.len()?, file }
             }
         };
-        let (file, len) = if len + line.len() as u64 > FILE_BYTES_MAX {
+        if open.len + line.len() as u64 > FILE_BYTES_MAX {
             fs.rename(&path, &self.dir.join(OLD_FILE))?;
-            (fs.open(&path, OpenMode::CreateNew)?, 0)
-        } else {
-            (file, len)
-        };
-        file.write_all_at(line, len)?;
-        file.sync_data()?;
-        state.file = Some((file, len + line.len() as u64));
+            open = OpenFile { file: fs.open(&path, OpenMode::CreateNew)?, len: 0 };
+        }
+        open.file.write_all_at(line, open.len)?;
+        open.file.sync_data()?;
+        open.len += line.len() as u64;
+        state.file = Some(open);
         Ok(())
     }
 }

@@ -53,9 +53,15 @@ struct Notes {
     /// A further description of the action, for the audit log.
     detail: OnceLock<String>,
     /// The user and its quota at the first check.
-    user: OnceLock<(CallerId, Quota)>,
+    user: OnceLock<CheckedUser>,
     /// Whether a check has let the user in although it is suspended.
     is_suspended: AtomicBool,
+}
+
+#[derive(Debug)]
+struct CheckedUser {
+    id: CallerId,
+    quota: Quota,
 }
 
 /// Returns the hash under which a token is stored. A token is random and has 256 bits, so that nobody can try all of them,
@@ -189,7 +195,7 @@ impl Caller {
                 return Err(Failure { reason: Some(ErrorReason::UserSuspended), ..unauthenticated(SUSPENDED) });
             }
         };
-        self.notes.user.get_or_init(|| (CallerId::User(name), permissions.quota));
+        self.notes.user.get_or_init(|| CheckedUser { id: CallerId::User(name), quota: permissions.quota });
         Ok(permissions)
     }
 
@@ -200,8 +206,8 @@ impl Caller {
 
     /// Returns the name of the user that the first check has found.
     pub(super) fn user(&self) -> Option<&str> {
-        match self.notes.user.get()? {
-            (CallerId::User(name), _) => Some(name),
+        match &self.notes.user.get()?.id {
+            CallerId::User(name) => Some(name),
             _ => None,
         }
     }
@@ -209,9 +215,9 @@ impl Caller {
     /// Starts to count a request of this caller, with the quota that the first check has read.
     pub(super) fn meter(&self) -> MeterHandle {
         let meters = &self.gate.0.meters;
-        if let Some((user, quota)) = self.notes.user.get() {
-            let meter = meters.open(user);
-            meter.set_quota(*quota);
+        if let Some(user) = self.notes.user.get() {
+            let meter = meters.open(&user.id);
+            meter.set_quota(user.quota);
             return meter;
         }
         meters.open(&match (&self.identity, self.remote) {
@@ -264,7 +270,7 @@ impl Caller {
     #[must_use]
     pub fn request_sender(&self) -> RequestSender {
         let user = match (self.notes.user.get(), &self.identity) {
-            (Some((user, _)), _) => user.label(),
+            (Some(user), _) => user.id.label(),
             (None, Identity::Certificate(c)) => CallerId::Admin(c.name.clone()).label(),
             (None, Identity::Admin) => "admin:token".to_owned(),
             _ => String::new(),

@@ -72,23 +72,29 @@ impl Meter {
 #[derive(Debug)]
 pub(super) struct CallerMeters {
     metrics: CallerRegistry,
-    /// The meters, and when unused ones were last removed.
-    all: RwLock<(HashMap<CallerId, Arc<Meter>>, Instant)>,
+    all: RwLock<MeterTable>,
+}
+
+#[derive(Debug)]
+struct MeterTable {
+    meters: HashMap<CallerId, Arc<Meter>>,
+    /// When unused meters were last removed.
+    cleaned: Instant,
 }
 
 impl CallerMeters {
     pub(super) fn new(metrics: CallerRegistry) -> Self {
-        Self { metrics, all: RwLock::new((HashMap::new(), Instant::now())) }
+        Self { metrics, all: RwLock::new(MeterTable { meters: HashMap::new(), cleaned: Instant::now() }) }
     }
 
     pub(super) fn open(&self, caller_id: &CallerId) -> MeterHandle {
-        let known = self.all.read().0.get(caller_id).cloned();
+        let known = self.all.read().meters.get(caller_id).cloned();
         MeterHandle { meter: known.unwrap_or_else(|| self.add(caller_id)), slots: 0 }
     }
 
     fn add(&self, caller_id: &CallerId) -> Arc<Meter> {
         let mut all = self.all.write();
-        let (meters, cleaned) = &mut *all;
+        let MeterTable { meters, cleaned } = &mut *all;
         let now = Instant::now();
         if now - *cleaned >= IDLE {
             *cleaned = now;

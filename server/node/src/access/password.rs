@@ -44,15 +44,28 @@ pub(super) async fn derive(password: Vec<u8>, salt: Salt) -> Result<String, Fail
 }
 
 pub(super) struct PasswordVerifier {
-    queues: [(Semaphore, Arc<Turn<()>>); QUEUES],
+    queues: [LoginQueue; QUEUES],
     computing: Turn<()>,
-    /// By user: a fast hash of the salt and the last right password, and its token. HTTP sends a password with each request.
-    verified: Mutex<HashMap<String, (blake3::Hash, String)>>,
+    /// By user. HTTP sends a password with each request.
+    verified: Mutex<HashMap<String, VerifiedPassword>>,
+}
+
+struct LoginQueue {
+    /// One permit for each login that may wait.
+    permits: Semaphore,
+    turn: Arc<Turn<()>>,
+}
+
+/// The last right password of a user.
+struct VerifiedPassword {
+    /// A fast hash of the salt and the password.
+    fast: blake3::Hash,
+    token: String,
 }
 
 impl Default for PasswordVerifier {
     fn default() -> Self {
-        let queues = std::array::from_fn(|_| (Semaphore::new(WAITING_MAX), Arc::default()));
+        let queues = std::array::from_fn(|_| LoginQueue { permits: Semaphore::new(WAITING_MAX), turn: Arc::default() });
         Self { queues, computing: Turn::default(), verified: Mutex::default() }
     }
 }
@@ -66,7 +79,7 @@ impl std::fmt::Debug for PasswordVerifier {
 
 impl PasswordVerifier {
     fn verified(&self, user: &str, fast: blake3::Hash) -> Option<Vec<u8>> {
-        self.verified.lock().get(user).filter(|(known, _)| *known == fast).map(|(_, token)| token.clone().into())
+        self.verified.lock().get(user).filter(|known| known.fast == fast).map(|known| known.token.clone().into())
     }
 }
 
@@ -92,7 +105,7 @@ impl AccessGate {
             return Ok(token);
         }
         let address = from.map_or(IpAddr::from([0; 4]), |from| from.remote.ip());
-        let (permits, turn) = &passwords.queues[xxh3_64(address.to_string().as_bytes()) as usize % QUEUES];
+        let LoginQueue { permits, turn } = &passwords.queues[xxh3_64(address.to_string().as_bytes()) as usize % QUEUES];
         let full = |_| Failure::at_limit(Limit::Logins, "too many logins are waiting; try again shortly");
         let _permit = permits.try_acquire().map_err(full)?;
         let turn = Arc::clone(turn).lock_owned().await;
@@ -110,7 +123,7 @@ impl AccessGate {
             let token = derive(password, salt).await?;
             drop(computing);
             if gate.0.accounts.token(&hash(token.as_bytes()))?.is_some() {
-                gate.0.passwords.verified.lock().insert(user, (fast, token.clone()));
+                gate.0.passwords.verified.lock().insert(user, VerifiedPassword { fast, token: token.clone() });
             } else {
                 tokio::time::sleep(PAUSE).await;
             }

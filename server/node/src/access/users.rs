@@ -14,7 +14,7 @@ use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::tree::View;
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Error, TimelineId};
-use mainstay_proto::v1::{Quota, SetQuotaRequest, Token, User};
+use mainstay_proto::v1::{CreateTokenResponse, Quota, SetQuotaRequest, Token, User};
 use prost::Message;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -300,7 +300,7 @@ impl AccountManager {
     ///
     /// # Errors
     /// There is no such user, the user has too many tokens, or the errors of a write.
-    pub async fn create_token(&self, user: &str) -> Result<(String, String), Failure> {
+    pub async fn create_token(&self, user: &str) -> Result<CreateTokenResponse, Failure> {
         let token = secret()?;
         let hash = hash(token.as_bytes());
         let id = format!("{user}:{}", &blake3::Hash::from_bytes(hash).to_hex()[..8]);
@@ -316,7 +316,7 @@ impl AccountManager {
             put(batch, &key(TOKEN, &hash), &Token { id: id.clone(), user: user.to_owned(), created_us })
         })
         .await?;
-        Ok((id, token))
+        Ok(CreateTokenResponse { id, token })
     }
 
     /// Gives a user a password, instead of an earlier one. It is stored as the token `USER:password`.

@@ -9,7 +9,7 @@ use mainstay_replication::driver::{Driver, RequestError};
 use mainstay_replication::rule::{MEMBERS_MAX, NodeId};
 use mainstay_status::max_lag::max_lag_of;
 
-use super::mode_keeper::ModeKeeper;
+use super::mode_keeper::{ModeKeeper, NotedPromotion};
 use crate::config::check_max_lag;
 use crate::events::{EventDetails, EventLog, HandOverCause, Kind};
 use crate::service::{Code, Failure, RetryClass};
@@ -49,7 +49,7 @@ impl ClusterAdmin {
     pub async fn force(&self, force: ForcedPromotion, used: Lsn) -> Result<PromotionResult, Failure> {
         let before = self.driver.store().map(|s| s.identity().timeline);
         let ForcedPromotion { accept_loss, decides, .. } = force;
-        let (done, note) = self.noting_mode(self.driver.force(force, used)).await;
+        let NotedPromotion { done, note } = self.noting_mode(self.driver.force(force, used)).await;
         let lossy = self.driver.store().map(|s| s.identity().timeline) != before;
         if lossy || accept_loss && matches!(done, Err(RequestError::Unknown(_))) {
             let text = "an operator has made this node the primary by force; acknowledged writes may be missing";

@@ -117,7 +117,8 @@ impl FailoverLosses {
         let mut role = driver.role();
         loop {
             let led = role.wait_for(|r| r.role == RoleName::Primary).await.map(|r| (r.epoch, r.epoch_start));
-            let (Ok((epoch, start)), Some(store)) = (led, driver.store()) else { return };
+            let Ok((epoch, start)) = led else { return };
+            let Some(store) = driver.store() else { return };
             let work = async {
                 while let Err(error) = self.follow_epoch(host, driver, store, epoch, start).await {
                     tracing::debug!(%error, "cannot record what a failover has lost");

@@ -111,8 +111,17 @@ pub struct Endpoints {
     pub admin_token: Option<AdminToken>,
 }
 
-/// A condition for a node to be ready, and what is wrong with it, if anything.
-pub type ReadinessCheck = (&'static str, Option<&'static str>);
+/// A condition for a node to be ready.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadinessCheck {
+    /// The name in `/readyz`.
+    pub name: &'static str,
+    /// What is wrong, if anything.
+    pub problem: Option<&'static str>,
+}
+
+/// In the request for a diagnosis: the caller wants neither events nor the records of the objectives.
+pub(crate) const WITHOUT_EVENTS: u64 = u64::MAX;
 
 impl Node {
     /// Connects the parts of a node.
@@ -225,7 +234,7 @@ impl Node {
 
     /// Returns all metrics of this node in the text format of Prometheus.
     pub async fn metrics(&self) -> String {
-        self.diagnosis(u64::MAX).await.metrics
+        self.diagnosis(WITHOUT_EVENTS).await.metrics
     }
 
     /// Returns everything that helps to judge this node, with the events since `since_us`.
@@ -236,7 +245,7 @@ impl Node {
         let mut configuration = HashMap::clone(&self.configuration);
         configuration.extend(self.archive.settings.shared_texts());
         let store =
-            self.driver.store().filter(|_| since_us != u64::MAX && self.archive.settings.repository().is_some());
+            self.driver.store().filter(|_| since_us != WITHOUT_EVENTS && self.archive.settings.repository().is_some());
         let waiting = store.map(|store| self.archive.evidence.unsent_records(&self.driver, store));
         self.service.metrics().backup_running.set(self.archive.base_backups.is_running().into());
         v1::DiagnoseResponse {
@@ -379,7 +388,8 @@ impl Node {
         let mut role = self.driver.role();
         loop {
             let led = role.wait_for(|r| r.role == RoleName::Primary).await.map(|r| (r.epoch, r.epoch_start));
-            let (Ok((epoch, start)), Some(store)) = (led, self.driver.store()) else { return };
+            let Ok((epoch, start)) = led else { return };
+            let Some(store) = self.driver.store() else { return };
             let working = async {
                 if store.applied().reached(start).await.is_ok() {
                     work(Arc::clone(store), epoch).await;
@@ -418,7 +428,7 @@ impl Node {
 
     /// Whether this node can do its part in the cluster.
     pub async fn is_ready(&self) -> bool {
-        self.checks().await.iter().all(|(_, problem)| problem.is_none())
+        self.checks().await.iter().all(|check| check.problem.is_none())
     }
 }
 
@@ -443,9 +453,15 @@ fn checks(s: &v1::StatusResponse, has_caught_up: bool, refuses_writes: bool) -> 
     let behind = problem(!has_caught_up, "this node has not caught up since its start");
     let lacks_primary = s.standby.is_none() && (s.primary_id == 0 || s.role() == Role::Candidate);
     [
-        ("data", problem(s.role() == Role::Joining, "this node has no data yet").or(behind)),
-        ("primary", problem(lacks_primary, "no primary is known, so writes wait")),
-        ("disk", problem(refuses_writes, "the disk is full, so this node rejects writes")),
+        ReadinessCheck {
+            name: "data",
+            problem: problem(s.role() == Role::Joining, "this node has no data yet").or(behind),
+        },
+        ReadinessCheck { name: "primary", problem: problem(lacks_primary, "no primary is known, so writes wait") },
+        ReadinessCheck {
+            name: "disk",
+            problem: problem(refuses_writes, "the disk is full, so this node rejects writes"),
+        },
     ]
 }
 
@@ -475,7 +491,7 @@ mod tests {
     fn a_node_is_ready_when_it_has_data_and_knows_a_primary() {
         let failing = |role: &str, primary_id, full| {
             let s = StatusResponse { role: role.into(), primary_id, ..StatusResponse::default() };
-            checks(&s, true, full).into_iter().filter(|(_, p)| p.is_some()).map(|(name, _)| name).collect::<Vec<_>>()
+            checks(&s, true, full).into_iter().filter(|c| c.problem.is_some()).map(|c| c.name).collect::<Vec<_>>()
         };
         assert_eq!(failing("primary", 1, false), [""; 0]);
         assert_eq!(failing("witness", 1, false), [""; 0]);

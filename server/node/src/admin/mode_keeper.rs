@@ -44,6 +44,13 @@ pub(super) struct AwaitedSettings {
     pub(super) zones: Vec<String>,
 }
 
+/// The result of a promotion.
+pub(super) struct NotedPromotion<T> {
+    pub(super) done: T,
+    /// Set if the promotion has lowered the mode.
+    pub(super) note: Option<String>,
+}
+
 /// What a new primary finds in the data.
 struct FirstReading {
     stored: Option<IntendedMode>,
@@ -89,7 +96,7 @@ impl ClusterAdmin {
     }
 
     /// Executes a promotion. Also returns a note if it has lowered the mode.
-    pub(super) async fn noting_mode<T>(&self, promotion: impl Future<Output = T>) -> (T, Option<String>) {
+    pub(super) async fn noting_mode<T>(&self, promotion: impl Future<Output = T>) -> NotedPromotion<T> {
         let before = self.rule();
         *self.mode.before_promotion.lock() = before.as_ref().map(IntendedMode::of);
         let done = promotion.await;
@@ -100,7 +107,7 @@ impl ClusterAdmin {
                 "too few nodes are left for mode {before}, so the cluster runs in mode {now} until others have joined"
             )
         });
-        (done, note)
+        NotedPromotion { done, note }
     }
 
     /// Executes an operator's change of the mode, which is the intended one from then on.
@@ -125,9 +132,8 @@ impl ClusterAdmin {
         let _changing = self.mode.changing.lock().await;
         let old_rule = self.rule();
         self.driver.change(change).await.map_err(failure)?;
-        let (Some(store), Some(old_rule), Some(rule)) = (self.driver.store(), old_rule, self.rule()) else {
-            return Ok(());
-        };
+        let Some(store) = self.driver.store() else { return Ok(()) };
+        let Some((old_rule, rule)) = old_rule.zip(self.rule()) else { return Ok(()) };
         let known = self.mode.intended.lock().clone();
         // A new primary may not have read the record yet.
         let before = match known {

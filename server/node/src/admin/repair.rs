@@ -37,6 +37,15 @@ pub struct RepairResult {
     pub bytes: u64,
 }
 
+/// The damage that a node knows of.
+#[derive(Debug)]
+pub struct KnownDamage {
+    /// The damaged tables.
+    pub tables: Vec<DamagedTable>,
+    /// A description of each damage in the log.
+    pub log: Vec<String>,
+}
+
 /// Repairs tables of this node, one at a time. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct TableRepairer {
@@ -61,13 +70,13 @@ impl TableRepairer {
         self.driver.store().cloned().ok_or_else(none)
     }
 
-    /// Returns the known damaged tables, and a description of each damage in the log.
+    /// Returns the known damage.
     ///
     /// # Errors
     /// `NotReady` if the node has no data yet.
-    pub async fn damage(&self) -> Result<(Vec<DamagedTable>, Vec<String>), Failure> {
+    pub async fn damage(&self) -> Result<KnownDamage, Failure> {
         let store = self.store()?;
-        blocking(move || Ok((store.tree().damaged_tables(), store.damaged_log()))).await
+        blocking(move || Ok(KnownDamage { tables: store.tree().damaged_tables(), log: store.damaged_log() })).await
     }
 
     /// Replaces table `id` with a copy from the repository.
@@ -77,7 +86,8 @@ impl TableRepairer {
     /// another repair, and errors of the engine. The table is unchanged then.
     pub async fn from_repository(&self, id: u128) -> Result<RepairResult, Failure> {
         let _one = self.begin()?;
-        let (store, table) = self.table(id).await?;
+        let store = self.store()?;
+        let table = Self::table(&store, id).await?;
         let copy = Scratch::new(&store).await?;
         let why = match self.archive.settings.repository() {
             None => "no repository is configured".to_owned(),
@@ -102,7 +112,8 @@ impl TableRepairer {
         E: ToString,
     {
         let _one = self.begin()?;
-        let (store, table) = self.table(id).await?;
+        let store = self.store()?;
+        let table = Self::table(&store, id).await?;
         let copy = Scratch::new(&store).await?;
         receive(data, TransferTimeout::new(table.bytes), table.bytes, copy.create().await?, &copy.path).await?;
         install(&store, &table, copy, "the given file".to_owned()).await
@@ -127,17 +138,15 @@ impl TableRepairer {
             .map_err(|_| Failure::new(Code::Overloaded, RetryClass::NotExecuted, busy))
     }
 
-    /// Returns the store and the manifest's entry of a table.
-    async fn table(&self, id: u128) -> Result<(Arc<Store>, TableFile), Failure> {
-        let store = self.store()?;
-        let at = Arc::clone(&store);
+    /// Returns the manifest's entry of a table.
+    async fn table(store: &Arc<Store>, id: u128) -> Result<TableFile, Failure> {
+        let at = Arc::clone(store);
         let tables = blocking(move || Ok::<_, Failure>(at.tree().pinned_tables().tables)).await?;
-        let table = tables.into_iter().find(|t| t.id == id).ok_or_else(|| {
+        tables.into_iter().find(|t| t.id == id).ok_or_else(|| {
             Failure::bad(format!(
                 "this node has no table {id:032x}; a compaction may have removed it, run `mainstay scrub` to check"
             ))
-        })?;
-        Ok((store, table))
+        })
     }
 }
 

@@ -27,7 +27,7 @@ impl AnnouncedAddresses<'_> {
     /// Returns the address for other nodes.
     #[must_use]
     pub fn peer(&self) -> String {
-        self.own_entry().map_or_else(|| self.of(self.bound_peer), |(host, port)| format!("{host}:{port}"))
+        self.own_entry().map_or_else(|| self.of(self.bound_peer), |PeerEntry { host, port }| format!("{host}:{port}"))
     }
 
     /// Returns the address of a further port. One on the loopback address is only for this machine, whatever its name is.
@@ -63,7 +63,7 @@ impl AnnouncedAddresses<'_> {
             ip.map(|ip| ip.to_string())
         };
         let advertised = self.advertised().map(str::to_owned);
-        let in_peers = self.own_entry().map(|(host, _)| host.to_owned());
+        let in_peers = self.own_entry().map(|entry| entry.host.to_owned());
         // Clients may use another network than the nodes, so their address comes before those of the peers.
         advertised.or(public(self.bound_client)).or(in_peers).or(public(self.bound_peer))
     }
@@ -73,10 +73,17 @@ impl AnnouncedAddresses<'_> {
     }
 
     /// Returns the host and the port of this node in `node.peers`.
-    fn own_entry(&self) -> Option<(&str, &str)> {
+    fn own_entry(&self) -> Option<PeerEntry<'_>> {
         let entry = self.config.peers.get(&self.config.node_id)?;
-        entry.rsplit_once(':').filter(|(host, _)| names_a_machine(host))
+        let (host, port) = entry.rsplit_once(':')?;
+        names_a_machine(host).then_some(PeerEntry { host, port })
     }
+}
+
+/// An address in `node.peers`.
+struct PeerEntry<'a> {
+    host: &'a str,
+    port: &'a str,
 }
 
 fn is_unspecified(ip: IpAddr) -> bool {

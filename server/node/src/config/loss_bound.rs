@@ -1,5 +1,6 @@
 //! The bound of mode `async` and its loss policy, as settings and flags write them.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use mainstay_replication::policy::MaxLag;
@@ -8,9 +9,9 @@ use mainstay_status::format::size::parse_bytes;
 use mainstay_status::format::time::parse_duration;
 
 /// The smallest and the largest time. A primary checks its clock every 10 ms.
-const TIMES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(3600));
+const TIMES: RangeInclusive<Duration> = Duration::from_millis(50)..=Duration::from_secs(3600);
 /// The smallest and the largest size in bytes.
-const SIZES: (u64, u64) = (4 << 10, 1 << 30);
+const SIZES: RangeInclusive<u64> = 4 << 10..=1 << 30;
 
 /// Parses a bound such as `5s` or `16MiB`.
 pub fn parse_max_lag(text: &str) -> Result<MaxLag, String> {
@@ -24,8 +25,8 @@ pub fn parse_max_lag(text: &str) -> Result<MaxLag, String> {
 /// Rejects a bound that is too small or too large.
 pub fn check_max_lag(max_lag: MaxLag) -> Result<MaxLag, String> {
     let is_valid = match max_lag {
-        MaxLag::Time(time) => (TIMES.0..=TIMES.1).contains(&time) && time.subsec_nanos().is_multiple_of(1_000_000),
-        MaxLag::Bytes(bytes) => (SIZES.0..=SIZES.1).contains(&bytes),
+        MaxLag::Time(time) => TIMES.contains(&time) && time.subsec_nanos().is_multiple_of(1_000_000),
+        MaxLag::Bytes(bytes) => SIZES.contains(&bytes),
     };
     if is_valid {
         Ok(max_lag)

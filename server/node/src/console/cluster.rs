@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use super::backups::{BackupOverview, ListingCache};
 use super::viewer::Viewer;
 use crate::access::VisibleCallers;
-use crate::admin::Node;
+use crate::admin::{Node, WITHOUT_EVENTS};
 use crate::metrics::callers::{CallerTotals, used};
 use crate::metrics::read::{Histogram, durations, sample};
 use crate::net::{AuthenticatedChannel, ChannelPool};
@@ -29,15 +29,32 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum age of the cached view, however many browsers ask.
 const VIEW_AGE: Duration = Duration::from_secs(1);
 
-/// A value, and when it was collected.
-type TimedCache<T> = Mutex<Option<(Instant, Arc<T>)>>;
+#[derive(Debug)]
+struct CachedView {
+    collected: Instant,
+    view: Arc<ConsoleView>,
+}
+
+/// What one member has answered.
+pub(super) struct MemberDiagnosis {
+    /// Its address for clients.
+    pub(super) addr: String,
+    pub(super) answer: Result<DiagnoseResponse, String>,
+}
+
+/// The traffic of all members with data.
+pub(super) struct ClusterTraffic {
+    pub(super) merged: TrafficResponse,
+    /// The client addresses of the members that do not report theirs.
+    pub(super) missing: Vec<String>,
+}
 
 /// The cluster as this node sees it.
 #[derive(Debug)]
 pub(super) struct ClusterMonitor {
     pub(super) node: Node,
     others: ChannelPool,
-    view: TimedCache<ConsoleView>,
+    view: Mutex<Option<CachedView>>,
     backups: ListingCache,
 }
 
@@ -145,19 +162,19 @@ struct Requests {
 impl ClusterMonitor {
     pub(super) fn new(node: Node) -> Self {
         let others = node.channels();
-        Self { node, others, view: TimedCache::default(), backups: ListingCache::default() }
+        Self { node, others, view: Mutex::default(), backups: ListingCache::default() }
     }
 
-    /// Asks all members. Returns their client addresses and their answers, this node first.
-    pub(super) async fn ask(&self, events_since_us: u64) -> Vec<(String, Result<DiagnoseResponse, String>)> {
+    /// Asks all members. Returns their answers, this node first.
+    pub(super) async fn ask(&self, events_since_us: u64) -> Vec<MemberDiagnosis> {
         let own = self.node.diagnosis(events_since_us).await;
         let status = own.status.clone().unwrap_or_default();
         let (me, others): (Vec<_>, Vec<_>) = status.members.into_iter().partition(|m| m.node_id == status.node_id);
         let addr = me.first().map(|m| &m.client_addr).or_else(|| self.node.configuration.get("listen.client"));
-        let mut all = vec![(addr.cloned().unwrap_or_default(), Ok(own))];
+        let mut all = vec![MemberDiagnosis { addr: addr.cloned().unwrap_or_default(), answer: Ok(own) }];
         let asked = others.into_iter().map(|m| async move {
             let answer = self.ask_one(&m.client_addr, events_since_us).await;
-            (m.client_addr, answer)
+            MemberDiagnosis { addr: m.client_addr, answer }
         });
         all.extend(futures::future::join_all(asked).await);
         all
@@ -173,8 +190,8 @@ impl ClusterMonitor {
         }
     }
 
-    /// Returns the traffic of all members with data, and the client addresses of those that do not report it.
-    pub(super) async fn traffic(&self, separator: bytes::Bytes) -> Result<(TrafficResponse, Vec<String>), Failure> {
+    /// Asks all members with data for their traffic.
+    pub(super) async fn traffic(&self, separator: bytes::Bytes) -> Result<ClusterTraffic, Failure> {
         let service = &self.node.service;
         let request = &TrafficRequest { separator: separator.clone() };
         let cluster = service.cluster();
@@ -188,22 +205,22 @@ impl ClusterMonitor {
         for answer in futures::future::join_all(asked).await {
             answer.map_or_else(|addr| missing.push(addr), |traffic| all.push(traffic.into_inner()));
         }
-        Ok((mainstay_status::traffic::merge(all), missing))
+        Ok(ClusterTraffic { merged: mainstay_status::traffic::merge(all), missing })
     }
 
     pub(super) async fn view(&self) -> Arc<ConsoleView> {
         let mut cached = self.view.lock().await;
         let now = Instant::now();
-        if let Some((at, view)) = &*cached
-            && now - *at < VIEW_AGE
+        if let Some(CachedView { collected, view }) = &*cached
+            && now - *collected < VIEW_AGE
         {
             return Arc::clone(view);
         }
-        let (diagnoses, consoles) = tokio::join!(self.ask(u64::MAX), self.consoles());
+        let (diagnoses, consoles) = tokio::join!(self.ask(WITHOUT_EVENTS), self.consoles());
         let mut view = ConsoleView::new(&self.node, diagnoses);
         view.members.iter_mut().for_each(|m| m.console = consoles.get(&m.id).cloned());
         let view = Arc::new(view);
-        *cached = Some((Instant::now(), Arc::clone(&view)));
+        *cached = Some(CachedView { collected: Instant::now(), view: Arc::clone(&view) });
         view
     }
 
@@ -250,20 +267,20 @@ impl ConsoleView {
         ShownView { view: self, viewer, members }
     }
 
-    fn new(node: &Node, diagnoses: Vec<(String, Result<DiagnoseResponse, String>)>) -> Self {
+    fn new(node: &Node, diagnoses: Vec<MemberDiagnosis>) -> Self {
         let status = |d: &DiagnoseResponse| d.status.clone().unwrap_or_default();
         let answers: Vec<_> =
-            diagnoses.iter().map(|(addr, d)| (addr.clone(), d.as_ref().map(status).map_err(Clone::clone))).collect();
+            diagnoses.iter().map(|d| (d.addr.clone(), d.answer.as_ref().map(status).map_err(Clone::clone))).collect();
         let own = answers.iter().find_map(|(_, a)| a.as_ref().ok()).cloned().unwrap_or_default();
         let facts = ClusterFacts::new(&answers, node.host.now_us());
         let lead = facts.primary();
         let best = primary(&answers).map_or(&own, |(_, s)| s);
-        let find =
-            |m: &Member| diagnoses.iter().find(|(addr, _)| *addr == m.client_addr).and_then(|(_, d)| d.as_ref().ok());
+        let find = |m: &Member| diagnoses.iter().find(|d| d.addr == m.client_addr).and_then(|d| d.answer.as_ref().ok());
         let mut members: Vec<_> = best.members.iter().map(|m| MemberView::new(m, find(m), lead)).collect();
         if members.is_empty() {
             // A node that has not joined a cluster yet knows only itself.
-            let (addr, diagnosis) = diagnoses.first().map(|(a, d)| (a.clone(), d.as_ref().ok())).unwrap_or_default();
+            let (addr, diagnosis) =
+                diagnoses.first().map(|d| (d.addr.clone(), d.answer.as_ref().ok())).unwrap_or_default();
             let member = Member { node_id: own.node_id, client_addr: addr, ..Member::default() };
             members.push(MemberView::new(&member, diagnosis, lead));
         }
@@ -280,7 +297,7 @@ impl ConsoleView {
             archive: lead.and_then(|p| p.archive.as_ref()).map(ArchiveView::new),
             link_objective_ms: lead.and_then(|p| p.links.as_ref()).map(|links| links.rpo_ms),
             standby_of: own.standby.as_ref().map(|s| s.repository.clone()),
-            recoveries: recovery::collect(Vec::new(), diagnoses.iter().filter_map(|(_, d)| d.as_ref().ok())),
+            recoveries: recovery::collect(Vec::new(), diagnoses.iter().filter_map(|d| d.answer.as_ref().ok())),
             tiles,
             objective_sentences: overview.objectives.sentences.clone(),
             loss_table: overview.loss_table.clone(),

@@ -6,7 +6,7 @@ use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, Uri};
 use mainstay_replication::driver::RoleName;
 
-use crate::admin::Node;
+use crate::admin::{Node, ReadinessCheck};
 use crate::protocols::http::query::QueryParameters;
 use crate::service::Failure;
 
@@ -23,10 +23,10 @@ pub(super) async fn live() -> &'static str {
 pub(super) async fn ready(State(node): State<Node>, RawQuery(query): RawQuery) -> (StatusCode, String) {
     let words: Vec<_> = query.iter().flat_map(|query| query.split('&')).collect();
     let mut checks = Vec::from(node.checks().await);
-    checks.retain(|(name, _)| !words.iter().any(|word| word.strip_prefix("exclude=") == Some(name)));
-    let is_ready = checks.iter().all(|(_, problem)| problem.is_none());
+    checks.retain(|check| !words.iter().any(|word| word.strip_prefix("exclude=") == Some(check.name)));
+    let is_ready = checks.iter().all(|check| check.problem.is_none());
     let mut text = String::new();
-    for (name, problem) in checks {
+    for ReadinessCheck { name, problem } in checks {
         match problem {
             Some(problem) => text.push_str(&format!("[-]{name}: {problem}\n")),
             None if words.iter().any(|word| word.starts_with("verbose")) => text.push_str(&format!("[+]{name} ok\n")),

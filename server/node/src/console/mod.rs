@@ -28,7 +28,7 @@ use crate::protocols::http::field;
 use crate::protocols::http::query::QueryParameters;
 use crate::protocols::http::same_site::{has_foreign_name, only_console};
 use crate::service::{Code, Failure, RetryClass};
-use cluster::ClusterMonitor;
+use cluster::{ClusterMonitor, MemberDiagnosis};
 use mainstay_status::events::{MergedEvent, merge};
 use mainstay_status::tiles::Tile;
 pub(crate) use trend::TrendHistory;
@@ -163,7 +163,7 @@ async fn events(
     let mut all = Vec::new();
     let mut missing = Vec::new();
     let visible = caller.visible_callers();
-    for (addr, answer) in cluster.ask(since).await {
+    for MemberDiagnosis { addr, answer } in cluster.ask(since).await {
         match answer.map(|diagnosis| visible.filter(diagnosis)) {
             Ok(d) => all.extend(d.events.iter().filter_map(|e| crate::events::Event::parse(e.as_bytes()))),
             Err(_) => missing.push(addr),
@@ -182,8 +182,8 @@ async fn traffic(
 ) -> Result<Response, Failure> {
     caller.authorize(Action::Read, [KeyScope::ALL])?;
     let separator = QueryParameters::new(&uri, &["separator"])?.bytes("separator").unwrap_or(b"/").to_vec();
-    let (traffic, missing) = cluster.traffic(separator.into()).await?;
-    Ok(json(&mainstay_status::traffic::json(&traffic, &missing, field)))
+    let traffic = cluster.traffic(separator.into()).await?;
+    Ok(json(&mainstay_status::traffic::json(&traffic.merged, &traffic.missing, field)))
 }
 
 async fn backups(State(cluster): State<Arc<ClusterMonitor>>) -> Result<Response, Failure> {

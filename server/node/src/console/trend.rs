@@ -57,7 +57,7 @@ struct Sample {
     is_standby: bool,
     writes: Load,
     reads: Load,
-    /// The lag of each replica in milliseconds, as far as it is known. A standby reports its own.
+    /// The ID of each replica with its lag in milliseconds, as far as that is known. A standby reports its own.
     lags: Vec<(u64, u64)>,
     archive_lag_ms: Option<u64>,
 }
@@ -93,9 +93,15 @@ pub(super) struct TrendPoint {
     archive_lag_ms: Option<u64>,
 }
 
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SampleKey {
+    step: u64,
+    node: u64,
+}
+
 /// The samples of all nodes, by step and node.
 #[derive(Debug, Default)]
-struct Samples(BTreeMap<(u64, u64), Sample>);
+struct Samples(BTreeMap<SampleKey, Sample>);
 
 /// The last hour of the cluster, as far as this node knows it.
 #[derive(Debug)]
@@ -104,7 +110,20 @@ pub(crate) struct TrendHistory {
     others: ChannelPool,
     samples: Mutex<Samples>,
     /// The IDs of this node and of its cluster at the last step.
-    identity: Mutex<(u64, String)>,
+    identity: Mutex<NodeIdentity>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct NodeIdentity {
+    node: u64,
+    cluster: String,
+}
+
+/// The durations of all requests up to one moment.
+struct Reading {
+    at: Instant,
+    writes: SyncLatency,
+    reads: SyncLatency,
 }
 
 impl TrendHistory {
@@ -131,8 +150,11 @@ impl TrendHistory {
     }
 
     async fn record_forever(&self) {
-        let read = || {
-            (Instant::now(), [RequestKind::Write, RequestKind::Get].map(|r| self.node.service.metrics().durations(r)))
+        let metrics = self.node.service.metrics();
+        let read = || Reading {
+            at: Instant::now(),
+            writes: metrics.durations(RequestKind::Write),
+            reads: metrics.durations(RequestKind::Get),
         };
         let mut before = read();
         // The step at which each node last answered.
@@ -141,12 +163,11 @@ impl TrendHistory {
             tokio::time::sleep(Duration::from_micros(STEP_US - self.node.host.now_us() % STEP_US)).await;
             let step = (self.node.host.now_us() + STEP_US / 2) / STEP_US;
             let now = read();
-            let ((from, [old_writes, old_reads]), (to, [writes, reads])) = (&before, &now);
-            let writes = Load::new(old_writes, writes, *to - *from);
-            let reads = Load::new(old_reads, reads, *to - *from);
+            let writes = Load::new(&before.writes, &now.writes, now.at - before.at);
+            let reads = Load::new(&before.reads, &now.reads, now.at - before.at);
             before = now;
             let status = self.node.report().await;
-            *self.identity.lock() = (status.node_id, status.cluster_id.clone());
+            *self.identity.lock() = NodeIdentity { node: status.node_id, cluster: status.cluster_id.clone() };
             self.samples.lock().add([Sample { step, writes, reads, ..Sample::of(&status) }], step);
 
             tokio::time::sleep(ASK_AFTER).await;
@@ -180,11 +201,16 @@ impl TrendHistory {
 
 async fn share(State(trend): State<Arc<TrendHistory>>, uri: Uri) -> Result<Response, Failure> {
     let is_recent = QueryParameters::all(&uri).switch("recent")?;
-    let (me, cluster) = trend.identity.lock().clone();
+    let NodeIdentity { node: me, cluster } = trend.identity.lock().clone();
     let first = if is_recent { (trend.node.host.now_us() / STEP_US).saturating_sub(RECENT_STEPS) } else { 0 };
     let samples = {
         let all = trend.samples.lock();
-        all.0.range((first, 0)..).map(|(_, s)| s).filter(|s| !is_recent || s.node == me).cloned().collect()
+        all.0
+            .range(SampleKey { step: first, node: 0 }..)
+            .map(|(_, s)| s)
+            .filter(|s| !is_recent || s.node == me)
+            .cloned()
+            .collect()
     };
     Ok(super::json(&SampleMessage { cluster, samples }))
 }
@@ -232,16 +258,17 @@ impl Samples {
     fn add(&mut self, samples: impl IntoIterator<Item = Sample>, now: u64) {
         for mut sample in samples {
             sample.lags.truncate(MEMBERS_MAX);
-            self.0.insert((sample.step, sample.node), sample);
+            self.0.insert(SampleKey { step: sample.step, node: sample.node }, sample);
         }
-        self.0.retain(|(step, _), _| step.abs_diff(now) <= STEPS);
+        self.0.retain(|key, _| key.step.abs_diff(now) <= STEPS);
         while self.0.len() > SAMPLES_MAX {
             self.0.pop_first();
         }
     }
 
     fn points(&self, first: u64, last: u64) -> Vec<TrendPoint> {
-        let samples: Vec<_> = self.0.range((first, 0)..).map(|(_, s)| s).take_while(|s| s.step <= last).collect();
+        let samples: Vec<_> =
+            self.0.range(SampleKey { step: first, node: 0 }..).map(|(_, s)| s).take_while(|s| s.step <= last).collect();
         samples.chunk_by(|a, b| a.step == b.step).map(TrendPoint::new).collect()
     }
 }

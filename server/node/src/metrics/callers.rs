@@ -67,25 +67,30 @@ pub struct CallerTotals {
     pub refused: f64,
 }
 
-/// Splits a line of the metrics that is about a caller into the counter, the caller and the value.
-fn sample(line: &str) -> Option<(&str, &str, &str)> {
+/// A line of the metrics that is about a caller.
+struct CallerLine<'a> {
+    counter: &'a str,
+    name: &'a str,
+    value: &'a str,
+}
+
+fn sample(line: &str) -> Option<CallerLine<'_>> {
     let (counter, rest) = line.strip_prefix("mainstay_caller_")?.split_once("_total{caller=\"")?;
     let (name, value) = rest.split_once("\"} ")?;
-    Some((counter, name, value))
+    Some(CallerLine { counter, name, value })
 }
 
 /// Returns the caller that a line of the metrics is about, if any.
 #[must_use]
 pub fn caller_of(line: &str) -> Option<&str> {
-    sample(line).map(|(_, name, _)| name)
+    sample(line).map(|line| line.name)
 }
 
 /// Returns the counters of all callers from the text that a node exports.
 pub fn used(metrics: &str) -> BTreeMap<String, CallerTotals> {
-    let samples = metrics.lines().filter_map(sample);
-    let samples = samples.filter_map(|(counter, name, value)| Some((counter, name, value.parse::<f64>().ok()?)));
     let mut all = BTreeMap::<String, CallerTotals>::new();
-    for (counter, name, value) in samples {
+    for CallerLine { counter, name, value } in metrics.lines().filter_map(sample) {
+        let Ok(value) = value.parse() else { continue };
         let used = all.entry(name.to_owned()).or_default();
         match counter {
             "requests" => used.requests = value,

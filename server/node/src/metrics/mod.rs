@@ -92,18 +92,34 @@ pub struct Metrics {
     /// 1 while this node takes a base backup. The node sets it before it asks for the text.
     pub backup_running: Gauge,
     requests: Family<RequestLabels, Counter>,
-    /// The counter of successful requests, and their durations, for each [`RequestKind`].
-    succeeded: [(Counter, Arc<DurationHistogram>); RequestKind::ALL.len()],
+    /// One for each [`RequestKind`].
+    succeeded: [Successes; RequestKind::ALL.len()],
     /// Time from appending a record until it is durable here, committed, and visible to reads.
-    stages: [(&'static str, Arc<DurationHistogram>); 3],
+    stages: [Stage; 3],
+}
+
+/// The successful requests of one kind.
+#[derive(Clone, Debug)]
+struct Successes {
+    count: Counter,
+    durations: Arc<DurationHistogram>,
+}
+
+/// A stage of the commit, and the times until records have reached it.
+#[derive(Clone, Debug)]
+struct Stage {
+    name: &'static str,
+    durations: Arc<DurationHistogram>,
 }
 
 impl Default for Metrics {
     fn default() -> Self {
         let requests = Family::<RequestLabels, Counter>::default();
-        let succeeded =
-            RequestKind::ALL.map(|r| (requests.get_or_create_owned(&RequestLabels(r.as_str(), "ok")), Arc::default()));
-        let stages = ["durable", "committed", "applied"].map(|stage| (stage, Arc::default()));
+        let succeeded = RequestKind::ALL.map(|r| Successes {
+            count: requests.get_or_create_owned(&RequestLabels(r.as_str(), "ok")),
+            durations: Arc::default(),
+        });
+        let stages = ["durable", "committed", "applied"].map(|name| Stage { name, durations: Arc::default() });
         Self { callers: CallerRegistry::default(), backup_running: Gauge::default(), requests, succeeded, stages }
     }
 }
@@ -115,15 +131,15 @@ impl Metrics {
             self.requests.get_or_create(&RequestLabels(request.as_str(), code.as_str())).inc();
             return;
         }
-        if let Some((count, duration)) = self.succeeded.get(request as usize) {
+        if let Some(Successes { count, durations }) = self.succeeded.get(request as usize) {
             count.inc();
-            duration.record(took);
+            durations.record(took);
         }
     }
 
     /// Returns the durations of all successful requests of a kind since the start of the node.
     pub(crate) fn durations(&self, request: RequestKind) -> SyncLatency {
-        self.succeeded.get(request as usize).map(|(_, timer)| timer.read()).unwrap_or_default()
+        self.succeeded.get(request as usize).map(|ok| ok.durations.read()).unwrap_or_default()
     }
 
     /// Measures how long a record takes to each stage of its commit, until `end` is canceled. Follows a few records a
@@ -148,10 +164,9 @@ impl Metrics {
         let clock = &store.env().clock;
         let lsn = store.appended().reached(store.appended().get().next()).await?;
         let appended = clock.monotonic();
-        for ((_, duration), watermark) in self.stages.iter().zip([store.durable(), store.committed(), store.applied()])
-        {
+        for (stage, watermark) in self.stages.iter().zip([store.durable(), store.committed(), store.applied()]) {
             watermark.reached(lsn).await?;
-            duration.record(clock.monotonic().saturating_sub(appended));
+            stage.durations.record(clock.monotonic().saturating_sub(appended));
         }
         Ok(())
     }
@@ -175,13 +190,13 @@ impl Metrics {
             RequestKind::ALL
                 .iter()
                 .zip(&self.succeeded)
-                .map(|(r, (_, t))| (vec![("operation", r.as_str().into())], t.read())),
+                .map(|(r, ok)| (vec![("operation", r.as_str().into())], ok.durations.read())),
         );
         samples.durations(
             "commit_stage_duration_seconds",
             "Time from appending a record until it is durable on this node, committed, and visible; measured for a few \
              records a second",
-            self.stages.iter().map(|(stage, t)| (vec![("stage", (*stage).into())], t.read())),
+            self.stages.iter().map(|stage| (vec![("stage", stage.name.into())], stage.durations.read())),
         );
         self.callers.add(&mut samples);
         node::add(&mut samples, status);

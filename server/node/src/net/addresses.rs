@@ -39,8 +39,15 @@ impl PortUrls {
 pub struct AddressBook {
     own: PortUrls,
     channels: ChannelPool,
-    /// The last answer of each node, and when it was last asked.
-    others: Mutex<BTreeMap<String, (PortUrls, Instant)>>,
+    /// By the address for peers.
+    others: Mutex<BTreeMap<String, LastAnswer>>,
+}
+
+/// The last answer of a node, and when that node was last asked.
+#[derive(Debug)]
+struct LastAnswer {
+    urls: PortUrls,
+    asked: Instant,
 }
 
 impl AddressBook {
@@ -61,23 +68,23 @@ impl AddressBook {
 
     /// Returns the addresses of the node with this peer address. If it does not answer, returns its last answer.
     pub async fn of(&self, peer_addr: &str) -> PortUrls {
-        if let Some((known, asked)) = self.others().get(peer_addr)
-            && asked.elapsed() < ASK_INTERVAL
+        if let Some(last) = self.others().get(peer_addr)
+            && last.asked.elapsed() < ASK_INTERVAL
         {
-            return known.clone();
+            return last.urls.clone();
         }
         let answer = tokio::time::timeout(ASK_TIMEOUT, self.ask(peer_addr)).await.ok().flatten();
         let mut others = self.others();
-        let last = others.remove(peer_addr).map(|(last, _)| last);
+        let last = others.remove(peer_addr).map(|last| last.urls);
         let addresses = answer.or(last).unwrap_or_default();
         if others.len() >= NODES_MAX {
             others.clear();
         }
-        others.insert(peer_addr.to_owned(), (addresses.clone(), Instant::now()));
+        others.insert(peer_addr.to_owned(), LastAnswer { urls: addresses.clone(), asked: Instant::now() });
         addresses
     }
 
-    fn others(&self) -> MutexGuard<'_, BTreeMap<String, (PortUrls, Instant)>> {
+    fn others(&self) -> MutexGuard<'_, BTreeMap<String, LastAnswer>> {
         self.others.lock()
     }
 

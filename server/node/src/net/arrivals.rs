@@ -50,8 +50,15 @@ struct Requests {
     bytes: usize,
     /// Counts the parts that have arrived, to order the requests.
     clock: u64,
-    /// The size and the sender of each request, by the arrival of its last part.
-    by_arrival: BTreeMap<u64, (usize, Arc<Sender>)>,
+    /// The requests by the arrival of their last parts.
+    by_arrival: BTreeMap<u64, UnreservedBytes>,
+}
+
+/// The memory of a request that has no reservation.
+#[derive(Debug)]
+struct UnreservedBytes {
+    bytes: usize,
+    sender: Arc<Sender>,
 }
 
 #[derive(Debug, Default)]
@@ -70,7 +77,7 @@ pub(super) struct SpareWindow {
 }
 
 impl SpareWindow {
-    pub(super) fn new((stream, connection): (u32, u32)) -> Self {
+    pub(super) fn new(stream: u32, connection: u32) -> Self {
         Self { stream_bytes: stream as usize, free: Arc::new(Semaphore::new(connection as usize / 4 * 3)) }
     }
 }
@@ -86,8 +93,15 @@ pub struct IncompleteRequest {
     received: usize,
     length: usize,
     reservation: Option<MemoryReservation>,
-    /// Set while the request waits for its turn: its timer, and its part of the window.
-    wait: Option<(Interval, Option<OwnedSemaphorePermit>)>,
+    wait: Option<Wait>,
+}
+
+/// What a request holds while it waits for its turn.
+#[derive(Debug)]
+struct Wait {
+    checks: Interval,
+    /// Its part of its connection's window.
+    _window: Option<OwnedSemaphorePermit>,
 }
 
 impl IncompleteRequests {
@@ -189,10 +203,11 @@ impl IncompleteRequest {
             let unread = self.window.as_ref().map_or(0, |window| window.stream_bytes.min(left));
             let room =
                 self.window.as_ref().map(|window| Arc::clone(&window.free).try_acquire_many_owned(unread as u32));
-            self.wait = Some((interval(CHECK_INTERVAL), room.transpose().ok()?));
+            let room = room.transpose().ok()?;
+            self.wait = Some(Wait { checks: interval(CHECK_INTERVAL), _window: room });
             self.count(self.received + unread);
         }
-        self.wait.as_mut().map(|(checks, _)| checks)
+        self.wait.as_mut().map(|wait| &mut wait.checks)
     }
 
     /// Records how much memory the request has without a reservation.
@@ -202,8 +217,8 @@ impl IncompleteRequest {
             return;
         }
         let mut all = self.all.0.requests.lock();
-        if let Some((before, _)) = self.last_part.take().and_then(|at| all.by_arrival.remove(&at)) {
-            all.bytes -= before;
+        if let Some(before) = self.last_part.take().and_then(|at| all.by_arrival.remove(&at)) {
+            all.bytes -= before.bytes;
         }
         if bytes == 0 {
             return;
@@ -211,10 +226,10 @@ impl IncompleteRequest {
         all.clock += 1;
         let now = all.clock;
         self.last_part = Some(now);
-        all.by_arrival.insert(now, (bytes, Arc::clone(&self.sender)));
+        all.by_arrival.insert(now, UnreservedBytes { bytes, sender: Arc::clone(&self.sender) });
         all.bytes += bytes;
         while all.bytes > self.all.0.bytes_max
-            && let Some((_, (bytes, silent))) = all.by_arrival.pop_first()
+            && let Some((_, UnreservedBytes { bytes, sender: silent })) = all.by_arrival.pop_first()
         {
             all.bytes -= bytes;
             silent.is_dropped.store(true, Relaxed);
@@ -249,7 +264,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_requests_wait_but_never_fill_the_window_of_their_connection() {
         let arrivals = IncompleteRequests::new(0);
-        let shared = Connection { window: Some(Arc::new(SpareWindow::new((1 << 20, 4 << 20)))), ..Connection::fake() };
+        let shared = Connection { window: Some(Arc::new(SpareWindow::new(1 << 20, 4 << 20))), ..Connection::fake() };
         let begin = |from, length| {
             let mut request = arrivals.register(from);
             request.update(FIRST_BYTES, length);

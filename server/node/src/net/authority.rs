@@ -51,17 +51,38 @@ fn malformed() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "malformed or too large headers")
 }
 
-/// Returns the length of a frame with its head, its type and its flags, if the head is complete.
-fn head(bytes: &[u8]) -> Option<(usize, u8, u8)> {
-    let &[a, b, c, kind, flags, ..] = bytes.first_chunk::<HEAD>()?;
-    Some((HEAD + u32::from_be_bytes([0, a, b, c]) as usize, kind, flags))
+struct FrameHead {
+    /// Length of the frame with its head.
+    length: usize,
+    kind: u8,
+    flags: u8,
 }
 
-/// Returns the compressed headers that start at the first frame, and the length of their frames, if they are complete.
-fn block(bytes: &[u8]) -> io::Result<Option<(Vec<u8>, usize)>> {
+/// The compressed headers of a request.
+struct HeaderBlock {
+    block: Vec<u8>,
+    /// Where its last frame ends.
+    end: usize,
+}
+
+/// The headers of a request, without compression and with a valid authority.
+struct ConvertedHeaders {
+    block: Vec<u8>,
+    /// Whether the authority was replaced.
+    is_changed: bool,
+}
+
+/// Returns the head of the first frame, if it is complete.
+fn head(bytes: &[u8]) -> Option<FrameHead> {
+    let &[a, b, c, kind, flags, ..] = bytes.first_chunk::<HEAD>()?;
+    Some(FrameHead { length: HEAD + u32::from_be_bytes([0, a, b, c]) as usize, kind, flags })
+}
+
+/// Returns the compressed headers that start at the first frame, if they are complete.
+fn block(bytes: &[u8]) -> io::Result<Option<HeaderBlock>> {
     let mut block = Vec::new();
     let mut at = 0;
-    while let Some((length, kind, flags)) = head(&bytes[at..]) {
+    while let Some(FrameHead { length, kind, flags }) = head(&bytes[at..]) {
         if at + length > BLOCK_MAX || at > 0 && (kind != CONTINUATION || bytes[at + 5..at + HEAD] != bytes[5..HEAD]) {
             return Err(malformed());
         }
@@ -76,7 +97,7 @@ fn block(bytes: &[u8]) -> io::Result<Option<(Vec<u8>, usize)>> {
         block.extend_from_slice(payload);
         at += length;
         if flags & END_HEADERS != 0 {
-            return Ok(Some((block, at)));
+            return Ok(Some(HeaderBlock { block, end: at }));
         }
     }
     Ok(None)
@@ -167,31 +188,32 @@ impl AuthorityRewriter {
             out.extend_from_slice(&rest[..passed]);
             rest = &rest[passed..];
             self.passing = self.passing.saturating_sub(passed);
-            let Some((length, kind, _)) = head(rest) else { break };
+            let Some(FrameHead { length, kind, .. }) = head(rest) else { break };
             if kind != HEADERS {
                 self.passing = length;
                 continue;
             }
             let is_first = self.decoder.is_none();
-            let converted =
-                block(rest).and_then(|found| found.map(|(b, end)| Ok((self.convert(&b)?, end))).transpose());
-            match converted {
+            let converted = match block(rest) {
                 Ok(None) => break,
-                Ok(Some(((block, is_changed), end))) if is_changed || !is_first => {
-                    put_frames(&mut out, rest, &block);
+                Ok(Some(found)) => self.convert(&found.block).map(|headers| (headers, found.end)),
+                Err(e) => Err(e),
+            };
+            match converted {
+                Ok((headers, end)) if headers.is_changed || !is_first => {
+                    put_frames(&mut out, rest, &headers.block);
                     rest = &rest[end..];
                 }
                 Err(e) if !is_first => return Err(e),
                 // The HTTP server has the better answer to a malformed first request.
-                Ok(Some(_)) | Err(_) => self.is_needless = true,
+                Ok(_) | Err(_) => self.is_needless = true,
             }
         }
         self.held = rest.to_vec();
         Ok(out)
     }
 
-    /// Returns the headers without compression and with a valid authority, and whether that has changed.
-    fn convert(&mut self, block: &[u8]) -> io::Result<(Vec<u8>, bool)> {
+    fn convert(&mut self, block: &[u8]) -> io::Result<ConvertedHeaders> {
         count_fields(block).filter(|fields| *fields <= FIELDS_MAX).ok_or_else(malformed)?;
         let decoder = self.decoder.get_or_insert_with(Decoder::new);
         decoder.set_max_allowed_table_size(TABLE_BYTES);
@@ -207,7 +229,7 @@ impl AuthorityRewriter {
         if decoded.is_err() || out.len() > BLOCK_MAX {
             return Err(malformed());
         }
-        Ok((out, is_changed))
+        Ok(ConvertedHeaders { block: out, is_changed })
     }
 }
 
@@ -264,7 +286,7 @@ mod tests {
             assert!(!is_needless);
             let mut rest = &bytes[HEAD..];
             for _ in 0..2 {
-                let (block, end) = block(rest).unwrap().unwrap();
+                let HeaderBlock { block, end } = block(rest).unwrap().unwrap();
                 let values: Vec<_> = Decoder::new().decode(&block).unwrap().into_iter().map(|(_, v)| v).collect();
                 assert_eq!(values, [&b"mainstay"[..], b"secret"]);
                 assert_eq!(&rest[end + HEAD..end + HEAD + 2], b"hi");

@@ -11,6 +11,7 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, ClientTlsConfig, Endpoint};
 
+use super::tls::OutgoingTls;
 use super::{AdminToken, Tls};
 
 /// Maximum number of open channels. A cluster has fewer members.
@@ -139,7 +140,7 @@ impl ChannelPool {
     pub fn get(&self, addr: &str) -> Result<Channel, AddressError> {
         let mut open = self.open.lock();
         let tls = self.tls.as_ref().map(|tls| tls.outgoing());
-        if let Some((_, version)) = &tls
+        if let Some(OutgoingTls { version, .. }) = &tls
             && open.certificate != *version
         {
             // New connections must use the new certificate. Calls in progress keep their connection.
@@ -151,7 +152,7 @@ impl ChannelPool {
         let failed = |source| AddressError { addr: addr.to_owned(), source };
         let scheme = if tls.is_some() { "https" } else { "http" };
         let mut endpoint = Endpoint::from_shared(format!("{scheme}://{addr}")).map_err(failed)?;
-        if let Some((tls, _)) = tls {
+        if let Some(OutgoingTls { config: tls, .. }) = tls {
             endpoint = endpoint.tls_config(ClientTlsConfig::clone(&tls)).map_err(failed)?;
         }
         let endpoint = endpoint

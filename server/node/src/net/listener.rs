@@ -78,11 +78,17 @@ struct PortState {
     rejections: Mutex<Rejections>,
 }
 
-/// The rejections that were logged recently: caller and reason.
+/// The rejections that were logged recently.
 #[derive(Debug)]
 struct Rejections {
     since: Instant,
-    logged: BTreeSet<(IpAddr, String)>,
+    logged: BTreeSet<Rejection>,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Rejection {
+    caller: IpAddr,
+    why: String,
 }
 
 impl PortState {
@@ -195,9 +201,8 @@ impl PortState {
         chain: Vec<CertificateDer<'static>>,
         at: UnixTime,
     ) {
-        let (Some(tls), Some(CallerCertificate { validity, .. })) = (&self.tls, &connection.certificate) else {
-            return;
-        };
+        let Some(tls) = &self.tls else { return };
+        let Some(CallerCertificate { validity, .. }) = &connection.certificate else { return };
         tokio::select! {
             () = tls.ca_removed(&chain, at) => validity.remove_ca(),
             // The certificates of all nodes often expire in the same minute, and that must not stop the cluster.
@@ -213,7 +218,8 @@ impl PortState {
         if rejections.since.elapsed() > REJECTIONS_INTERVAL {
             *rejections = Rejections::default();
         }
-        if rejections.logged.len() < REJECTIONS_MAX && rejections.logged.insert((caller, why.clone())) {
+        if rejections.logged.len() < REJECTIONS_MAX && rejections.logged.insert(Rejection { caller, why: why.clone() })
+        {
             tracing::warn!(callers = self.port.callers, %caller, %why, "rejected a connection");
         }
     }

@@ -34,9 +34,17 @@ struct Queue {
 #[derive(Debug)]
 struct Request {
     length: usize,
-    /// The deadline for progress, and how many bytes had arrived when it was set. `None` if the request is complete.
-    due: Option<(Instant, usize)>,
+    /// `None` if the request is complete.
+    due: Option<ProgressDue>,
     reader: Arc<AtomicWaker>,
+}
+
+/// A deadline for the progress of a request.
+#[derive(Clone, Copy, Debug)]
+struct ProgressDue {
+    at: Instant,
+    /// How many bytes had arrived when the deadline was set.
+    received: usize,
 }
 
 /// The memory reserved for a request, or its position in the queue.
@@ -61,10 +69,10 @@ impl Queue {
             if self.bytes + first.get().length <= self.bytes_max {
                 let (number, request) = first.remove_entry();
                 request.reader.wake();
-                self.hold(number, Request { due: Some((now + SILENCE_MAX, 0)), ..request });
+                self.hold(number, Request { due: Some(ProgressDue { at: now + SILENCE_MAX, received: 0 }), ..request });
                 continue;
             }
-            let most_silent = self.holders.iter().filter_map(|(number, holder)| Some((holder.due?.0, *number))).min();
+            let most_silent = self.holders.iter().filter_map(|(number, holder)| Some((holder.due?.at, *number))).min();
             let Some((_, number)) = most_silent.filter(|(due, _)| *due <= now) else { return };
             self.remove(number).inspect(|silent| silent.reader.wake());
         }
@@ -89,7 +97,7 @@ impl RequestMemory {
     pub(super) fn request(&self, length: usize, reader: Arc<AtomicWaker>) -> MemoryReservation {
         self.add(|queue, number| {
             let length = length.min(queue.bytes_max);
-            let due = Some((Instant::now() + WAIT_MAX, 0));
+            let due = Some(ProgressDue { at: Instant::now() + WAIT_MAX, received: 0 });
             queue.waiters.insert(number, Request { length, due, reader });
         })
     }
@@ -117,13 +125,13 @@ impl MemoryReservation {
             queue.grant(now);
         }
         if let Some(holder) = queue.holders.get_mut(&self.number) {
-            if holder.due.is_some_and(|(_, before)| received >= before + PROGRESS_BYTES) {
-                holder.due = Some((now + SILENCE_MAX, received));
+            if holder.due.is_some_and(|due| received >= due.received + PROGRESS_BYTES) {
+                holder.due = Some(ProgressDue { at: now + SILENCE_MAX, received });
             }
             return ReaderAction::Read;
         }
         match queue.waiters.get(&self.number).and_then(|waiter| waiter.due) {
-            Some((due, _)) if now < due => ReaderAction::Wait,
+            Some(due) if now < due.at => ReaderAction::Wait,
             _ => ReaderAction::Refuse,
         }
     }

@@ -28,7 +28,8 @@ const GRACE: Duration = Duration::from_secs(2);
 /// Maximum size of the head of a request in HTTP/1, in bytes. The path can have 64 KiB.
 const HEAD_BYTES_MAX: usize = 80 << 10;
 /// Maximum time to discard the rest of a refused request, and maximum pause in it.
-const LINGER: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(2));
+const LINGER_MAX: Duration = Duration::from_secs(30);
+const LINGER_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// How a port uses HTTP/2.
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +88,11 @@ pub async fn serve(router: Router, mut listener: Listener, http2: Http2Options, 
 }
 
 async fn serve_http2(router: Router, stream: AcceptedStream, settings: Http2Options, end: CancellationToken) {
-    let from = Connection { window: Some(SpareWindow::new(settings.windows).into()), ..stream.connection.clone() };
+    let (stream_window, connection_window) = settings.windows;
+    let from = Connection {
+        window: Some(SpareWindow::new(stream_window, connection_window).into()),
+        ..stream.connection.clone()
+    };
     let service = service_fn(move |request| respond(router.clone(), from.clone(), request));
     let mut serving = pin!(settings.builder().serve_connection(TokioIo::new(stream), service));
     match end.run_until_cancelled(&mut serving).await {
@@ -117,9 +122,9 @@ async fn serve_http1(router: Router, mut stream: AcceptedStream, end: Cancellati
     let discard = async {
         let _ = stream.shutdown().await;
         let mut unread = vec![0; 16 << 10];
-        while let Ok(Ok(1..)) = timeout(LINGER.1, stream.read(&mut unread)).await {}
+        while let Ok(Ok(1..)) = timeout(LINGER_PAUSE_MAX, stream.read(&mut unread)).await {}
     };
-    end.run_until_cancelled(timeout(LINGER.0, discard)).await;
+    end.run_until_cancelled(timeout(LINGER_MAX, discard)).await;
 }
 
 async fn respond(

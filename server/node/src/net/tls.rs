@@ -128,8 +128,22 @@ struct LoadedCertificate {
 pub struct Tls {
     files: TlsFiles,
     loaded: watch::Sender<Arc<LoadedCertificate>>,
-    /// The certificates of the open connections from other nodes, with the address and the name of each.
-    peers: Mutex<Vec<(IpAddr, String, Weak<CertificateValidity>)>>,
+    peers: Mutex<Vec<PeerCertificate>>,
+}
+
+/// The certificate of an open connection from another node.
+#[derive(Debug)]
+struct PeerCertificate {
+    ip: IpAddr,
+    name: String,
+    validity: Weak<CertificateValidity>,
+}
+
+/// The settings for connections to other nodes.
+pub(super) struct OutgoingTls {
+    pub(super) config: Arc<ClientTlsConfig>,
+    /// Changes with each new certificate.
+    pub(super) version: u64,
 }
 
 impl Tls {
@@ -163,8 +177,10 @@ impl Tls {
         }
         let peers = self.peers.lock();
         // Only the newest connection of a node counts. An older one may have been opened before a renewal.
-        let newest: BTreeMap<_, _> =
-            peers.iter().filter_map(|(ip, name, validity)| Some(((ip, name), validity.upgrade()?))).collect();
+        let newest: BTreeMap<_, _> = peers
+            .iter()
+            .filter_map(|PeerCertificate { ip, name, validity }| Some(((ip, name), validity.upgrade()?)))
+            .collect();
         let ((ip, name), _) = newest.iter().find(|(_, validity)| validity.has_expired())?;
         Some(format!("the certificate {name:?} of the node at {ip} has expired, {EFFECT}; replace it"))
     }
@@ -172,8 +188,12 @@ impl Tls {
     /// Remembers the certificate of another node while its connection is open.
     pub(super) fn add_peer(&self, ip: IpAddr, certificate: &CallerCertificate) {
         let mut peers = self.peers.lock();
-        peers.retain(|(_, _, validity)| validity.strong_count() > 0);
-        peers.push((ip, certificate.name.clone(), Arc::downgrade(&certificate.validity)));
+        peers.retain(|peer| peer.validity.strong_count() > 0);
+        peers.push(PeerCertificate {
+            ip,
+            name: certificate.name.clone(),
+            validity: Arc::downgrade(&certificate.validity),
+        });
     }
 
     /// Waits until no CA of this node has signed a certificate that was valid at the time `at`.
@@ -196,10 +216,9 @@ impl Tls {
         self.loaded.borrow().pem.ca.clone()
     }
 
-    /// Returns the settings for connections to other nodes, and their version.
-    pub(crate) fn outgoing(&self) -> (Arc<ClientTlsConfig>, u64) {
+    pub(super) fn outgoing(&self) -> OutgoingTls {
         let loaded = self.loaded.borrow();
-        (Arc::clone(&loaded.outgoing), loaded.version)
+        OutgoingTls { config: Arc::clone(&loaded.outgoing), version: loaded.version }
     }
 
     pub(super) fn acceptor(&self, port: PortOptions) -> TlsAcceptor {

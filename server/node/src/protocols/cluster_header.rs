@@ -23,7 +23,13 @@ const HEADER: HeaderName = HeaderName::from_static("mainstay-cluster");
 pub struct ClusterHeader {
     service: Service,
     /// The value for a timeline whose start is committed.
-    known: Arc<RwLock<Option<(Identity, HeaderValue)>>>,
+    known: Arc<RwLock<Option<KnownValue>>>,
+}
+
+#[derive(Debug)]
+struct KnownValue {
+    identity: Identity,
+    value: HeaderValue,
 }
 
 /// Whether a call is only executed if it names the right cluster. Operators choose a node by its address for the others.
@@ -65,17 +71,17 @@ impl ClusterHeader {
     /// Returns the value, or `None` if the node has no data.
     fn value(&self) -> Option<HeaderValue> {
         let identity = self.service.identity()?;
-        if let Some((of, value)) = &*self.known.read()
-            && *of == identity
+        if let Some(known) = &*self.known.read()
+            && known.identity == identity
         {
-            return Some(value.clone());
+            return Some(known.value.clone());
         }
         let committed = self.service.timeline_start(identity.timeline);
         // Clients find a primary before its first record is committed. They must learn its cluster from that answer.
         let start = committed.unwrap_or_else(|estimate| estimate).0.max(1);
         let value = HeaderValue::try_from(format!("{}/{}/{start}", identity.cluster, identity.timeline)).ok()?;
         if committed.is_ok() {
-            *self.known.write() = Some((identity, value.clone()));
+            *self.known.write() = Some(KnownValue { identity, value: value.clone() });
         }
         Some(value)
     }

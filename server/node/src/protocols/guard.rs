@@ -119,7 +119,7 @@ pub async fn check(State(gate): State<AccessGate>, mut request: Request, next: N
     let Some(action) = action(request.method(), request.uri().path()) else {
         // The port for clients has stricter limits for callers that it does not know.
         let credential = credentials
-            .map_or(Credential::None, |c| c.map_or(Credential::Malformed, |(_, token)| Credential::Token(token)));
+            .map_or(Credential::None, |c| c.map_or(Credential::Malformed, |login| Credential::Token(login.password)));
         let caller = gate.authenticate(credential, connection, route);
         if is_grpc && caller.find_permissions().is_ok() {
             request.extensions_mut().insert(caller);
@@ -128,7 +128,7 @@ pub async fn check(State(gate): State<AccessGate>, mut request: Request, next: N
     };
     gate.until_users_are_known(action).await;
     let credential = match credentials {
-        Some(Some((user, password))) => {
+        Some(Some(Login { user, password })) => {
             Box::pin(gate.log_in(&user, &password, connection)).await.map(Credential::Token)
         }
         Some(None) => Ok(Credential::Malformed),
@@ -187,15 +187,20 @@ pub fn caller(extensions: &Extensions) -> Result<Caller, Failure> {
     extensions.get::<Caller>().cloned().ok_or_else(|| unauthenticated("the node has not checked this request"))
 }
 
+struct Login {
+    user: String,
+    password: Vec<u8>,
+}
+
 /// Returns the name and the password in the header `authorization`. A bearer token is a password without a name.
-fn credentials(value: &HeaderValue) -> Option<(String, Vec<u8>)> {
+fn credentials(value: &HeaderValue) -> Option<Login> {
     let value = value.to_str().ok()?;
     if let Some(token) = value.strip_prefix("Bearer ") {
-        return Some((String::new(), token.as_bytes().to_vec()));
+        return Some(Login { user: String::new(), password: token.as_bytes().to_vec() });
     }
     let login = unbase64(value.strip_prefix("Basic ")?.trim())?;
     let colon = login.iter().position(|byte| *byte == b':')?;
-    Some((String::from_utf8_lossy(&login[..colon]).into_owned(), login[colon + 1..].to_vec()))
+    Some(Login { user: String::from_utf8_lossy(&login[..colon]).into_owned(), password: login[colon + 1..].to_vec() })
 }
 
 /// Returns the result of an action for the audit log.
@@ -214,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_token_is_a_bearer_token_or_a_password() {
-        let found = |text: &'static str| credentials(&HeaderValue::from_static(text)).map(|(_, token)| token);
+        let found = |text: &'static str| credentials(&HeaderValue::from_static(text)).map(|login| login.password);
         assert_eq!(found("Bearer secret"), Some(b"secret".to_vec()));
         assert_eq!(found("Basic OnNlY3JldA=="), Some(b"secret".to_vec()));
         assert_eq!(found("Basic YW55OnNlY3JldA=="), Some(b"secret".to_vec()));

@@ -37,16 +37,22 @@ fn kind(method: &Method, path: &str) -> Option<CallKind> {
     })
 }
 
+struct MeteredCall {
+    kind: CallKind,
+    permit: CallPermit,
+}
+
 /// Returns the kind and the permit of a call, or `None` if the call is not metered.
-fn admit<B>(request: &Request<B>) -> Result<Option<(CallKind, CallPermit)>, Failure> {
+fn admit<B>(request: &Request<B>) -> Result<Option<MeteredCall>, Failure> {
     let call = kind(request.method(), request.uri().path()).zip(request.extensions().get::<Caller>());
-    call.map(|(kind, caller)| Ok((kind, caller.admit(kind)?))).transpose()
+    let Some((kind, caller)) = call else { return Ok(None) };
+    Ok(Some(MeteredCall { kind, permit: caller.admit(kind)? }))
 }
 
 /// Meters a request of the HTTP port.
 pub(super) async fn http(request: axum::extract::Request, next: Next) -> axum::response::Response {
     let permit = match admit(&request) {
-        Ok(Some((_, permit))) => permit,
+        Ok(Some(call)) => call.permit,
         Ok(None) => return next.run(request).await,
         Err(failure) => return ([(axum::http::header::RETRY_AFTER, "1")], failure).into_response(),
     };
@@ -82,7 +88,7 @@ where
     }
 
     fn call(&mut self, mut request: Request<GrpcBody>) -> Self::Future {
-        let (kind, permit) = match admit(&request) {
+        let MeteredCall { kind, permit } = match admit(&request) {
             Ok(Some(admitted)) => admitted,
             Ok(None) => return self.0.call(request).boxed(),
             Err(failure) => return std::future::ready(Ok((self.1)(failure).into_http())).boxed(),

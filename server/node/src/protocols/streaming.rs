@@ -103,7 +103,10 @@ impl<M: Message> Encoder<M> {
         {
             match next.unwrap_or_else(|| Err(Status::ok(""))) {
                 Ok(message) => frames::put(&message, &mut part),
-                Err(status) => (self.messages, self.end) = (None, Some(status)),
+                Err(status) => {
+                    self.messages = None;
+                    self.end = Some(status);
+                }
             }
         }
         if !part.is_empty() {

@@ -18,7 +18,11 @@ type RecordVisitor<'a> = &'a mut dyn FnMut(&Record<'_>);
 
 /// The files that were counted last, and for which recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct CountedFiles(Option<(TimelineId, Vec<PathBuf>)>);
+pub(super) struct CountedFiles {
+    /// The timeline of the recovery, or `None` before the first count.
+    timeline: Option<TimelineId>,
+    paths: Vec<PathBuf>,
+}
 
 impl CountedFiles {
     /// Counts the writes, unless the files are the same as at the last call.
@@ -31,7 +35,7 @@ impl CountedFiles {
             let tails = cut_tails(fs, store.dir()).ok()?;
             let dirs = kept_data(&store).ok()?;
             let paths = tails.iter().map(|tail| tail.path.clone()).chain(dirs.iter().map(|(dir, _)| dir.clone()));
-            let now = Self(Some((recovery.timeline, paths.collect())));
+            let now = Self { timeline: Some(recovery.timeline), paths: paths.collect() };
             if now == before {
                 return None;
             }

@@ -29,7 +29,8 @@ impl Auth for EtcdApi {
         if !self.gate.checks_users() {
             return Err(Error::AuthNotEnabled.into());
         }
-        let (AuthenticateRequest { name, password }, from) = (request.get_ref(), request.extensions().get());
+        let AuthenticateRequest { name, password } = request.get_ref();
+        let from = request.extensions().get();
         let token = self.gate.log_in(name, password.as_bytes(), from).await.map_err(status)?;
         let text = String::from_utf8_lossy(&token).into_owned();
         match self.gate.authenticate(Credential::Token(token), from, AUTHENTICATE).check_token_of(name) {

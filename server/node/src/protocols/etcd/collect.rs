@@ -10,7 +10,7 @@ use mainstay_proto::etcd::range_request::{SortOrder, SortTarget};
 use mainstay_proto::etcd::{KeyValue, RangeRequest, RangeResponse};
 
 use super::error::Error;
-use super::keys::{KeySpan, decode};
+use super::keys::{DecodedValue, KeySpan, decode};
 use crate::service::Failure;
 
 /// Maximum number of keys that are read after a complete page, only to count them. `count` is then a lower bound.
@@ -98,7 +98,7 @@ impl<'a> RangeCollector<'a> {
             let may_count = self.counted_keys < COUNTED_KEYS_MAX && self.counted_bytes < COUNTED_BYTES_MAX;
             return Ok(may_count && self.count > self.known_count);
         }
-        let (numbers, value) = decode(lsn, envelope)?;
+        let DecodedValue { numbers, value } = decode(lsn, envelope)?;
         if !is_within(numbers.mod_revision, request.min_mod_revision, request.max_mod_revision)
             || !is_within(numbers.create_revision, request.min_create_revision, request.max_create_revision)
         {

@@ -47,7 +47,8 @@ impl EtcdApi {
 
 /// Returns why this node is not ready, if it is not.
 async fn problem(etcd: &EtcdApi) -> Option<String> {
-    let failed = etcd.node.checks().await.into_iter().find_map(|(name, problem)| Some(format!("{name}: {}", problem?)));
+    let failed =
+        etcd.node.checks().await.into_iter().find_map(|check| Some(format!("{}: {}", check.name, check.problem?)));
     // A replica names its last primary until there is another one. Only the age of its data shows that the primary works.
     let is_current = etcd.service().data_age().is_some_and(|age| age <= AGE_MAX);
     failed.or_else(|| (!is_current).then(|| "primary: this node has no recent data from a primary".to_owned()))

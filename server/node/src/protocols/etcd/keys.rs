@@ -89,12 +89,19 @@ pub fn revision(lsn: Lsn) -> i64 {
 /// # Errors
 /// The envelope or its metadata is malformed.
 pub fn key_value(key: &[u8], lsn: Lsn, envelope: &[u8]) -> Result<KeyValue, Malformed> {
-    let (numbers, value) = decode(lsn, envelope)?;
+    let DecodedValue { numbers, value } = decode(lsn, envelope)?;
     Ok(KeyValue { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), ..numbers })
 }
 
-/// Returns a [`KeyValue`] without key and value, and the value. Copies nothing.
-pub(super) fn decode(lsn: Lsn, envelope: &[u8]) -> Result<(KeyValue, &[u8]), Malformed> {
+/// A stored value as etcd sees it.
+pub(super) struct DecodedValue<'a> {
+    /// The revisions, the version and the lease. Its key and its value are empty.
+    pub(super) numbers: KeyValue,
+    pub(super) value: &'a [u8],
+}
+
+/// Decodes a value that was written at `lsn`. Copies nothing.
+pub(super) fn decode(lsn: Lsn, envelope: &[u8]) -> Result<DecodedValue<'_>, Malformed> {
     let value = Value::decode(envelope)?;
     let field = EtcdMetadata::read(value.metadata, lsn)?;
     let numbers = KeyValue {
@@ -104,5 +111,5 @@ pub(super) fn decode(lsn: Lsn, envelope: &[u8]) -> Result<(KeyValue, &[u8]), Mal
         lease: field.lease.cast_signed(),
         ..KeyValue::default()
     };
-    Ok((numbers, value.data))
+    Ok(DecodedValue { numbers, value: value.data })
 }

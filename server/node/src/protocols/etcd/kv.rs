@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 use super::EtcdApi;
 use super::guard::caller;
 use super::large::{DeliveryMode, has_parts};
-use super::range::traced;
+use super::range::{RangeAnswer, traced};
 
 #[tonic::async_trait]
 impl Kv for EtcdApi {
@@ -23,7 +23,8 @@ impl Kv for EtcdApi {
         let delivery = DeliveryMode::of(request.extensions(), request.metadata().as_ref());
         let request = request.into_inner();
         let trace = self.trace_range(&caller, &request);
-        let (response, large) = traced(&trace, self.answer_range(&caller, request, delivery, &trace)).await?;
+        let RangeAnswer { response, large } =
+            traced(&trace, self.answer_range(&caller, request, delivery, &trace)).await?;
         let mut response = Response::new(response);
         if let Some(large) = large {
             response.extensions_mut().insert(large);

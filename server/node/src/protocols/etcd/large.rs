@@ -78,9 +78,15 @@ pub(super) struct RangePartReader {
     pub(super) counted: i64,
 }
 
+struct RangePart {
+    part: RangeResponse,
+    /// Number of entries that were read for it.
+    examined: u64,
+}
+
 impl RangePartReader {
-    /// Reads the next part. Only the last one has a header. Also returns the number of entries that it has read.
-    async fn next(&mut self) -> Result<(RangeResponse, u64), Error> {
+    /// Reads the next part. Only the last one has a header.
+    async fn next(&mut self) -> Result<RangePart, Error> {
         let rest = self.rest.clone();
         let read = move |etcd: &EtcdApi| {
             let mut collector = RangeCollector::new(&rest.request, usize::MAX);
@@ -98,21 +104,24 @@ impl RangePartReader {
         let PreparedRange { request, view, known_count, .. } = &mut self.rest;
         let Some(last) = part.kvs.last().filter(|_| !is_last) else {
             self.etcd.ranges.keep_count(view.lsn(), request, &part);
-            return Ok((RangeResponse { header: self.header, count: self.counted, ..part }, examined));
+            return Ok(RangePart {
+                part: RangeResponse { header: self.header, count: self.counted, ..part },
+                examined,
+            });
         };
         request.key = [&last.key[..], &[0]].concat().into();
         if request.limit > 0 {
             request.limit -= part.kvs.len() as i64;
         }
         *known_count = known_count.saturating_sub(part.count as usize);
-        Ok((RangeResponse { count: 0, ..part }, examined))
+        Ok(RangePart { part: RangeResponse { count: 0, ..part }, examined })
     }
 
     /// Reads the next part for the client, and counts it.
     async fn next_to_send(&mut self) -> Result<RangeResponse, Error> {
         let trace = Arc::clone(&self.rest.trace);
         let _timer = trace.timer();
-        let (part, examined) = self.next().await.inspect_err(|error| trace.end(Some(error.code())))?;
+        let RangePart { part, examined } = self.next().await.inspect_err(|error| trace.end(Some(error.code())))?;
         trace.examined(examined);
         trace.returned_page(part.kvs.len(), returned_bytes(&part));
         Ok(part)
@@ -143,7 +152,7 @@ impl RangePartReader {
         let mut first = self.clone();
         let mut bytes = 0;
         while bytes <= MESSAGE_BYTES_MAX {
-            let (part, _) = first.next().await?;
+            let part = first.next().await?.part;
             bytes += part.encoded_len();
             if part.header.is_some() && bytes <= MESSAGE_BYTES_MAX {
                 return Ok(Some(LargeResponse { parts: self, bytes }));

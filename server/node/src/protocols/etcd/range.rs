@@ -44,7 +44,14 @@ pub(super) struct RangeLimits {
     pub(super) medium: Arc<Semaphore>,
     pub(super) large: Arc<Semaphore>,
     /// Each page of a list counts all remaining keys. Counting them again would make a list quadratic.
-    lists: Mutex<VecDeque<(ContinuationKey, usize)>>,
+    lists: Mutex<VecDeque<RemainingKeys>>,
+}
+
+/// The number of keys that a list has not returned yet.
+#[derive(Debug)]
+struct RemainingKeys {
+    rest: ContinuationKey,
+    count: usize,
 }
 
 /// Identifies the rest of a list by a hash of its revision, start and end.
@@ -73,10 +80,13 @@ impl RangeLimits {
 
     /// Returns the number of keys in the range if the previous page has counted them.
     fn take_count(&self, lsn: Lsn, request: &RangeRequest) -> Option<usize> {
-        let rest = is_page(request).then(|| ContinuationKey::new(lsn, &request.key, &request.range_end))?;
+        if !is_page(request) {
+            return None;
+        }
+        let rest = ContinuationKey::new(lsn, &request.key, &request.range_end);
         let mut lists = self.lists.lock();
-        let at = lists.iter().position(|(other, _)| *other == rest)?;
-        lists.remove(at).map(|(_, count)| count)
+        let at = lists.iter().position(|list| list.rest == rest)?;
+        lists.remove(at).map(|list| list.count)
     }
 
     /// Remembers the number of keys after a page.
@@ -85,7 +95,10 @@ impl RangeLimits {
         let rest = ContinuationKey::new(lsn, &[&last.key[..], &[0]].concat(), &request.range_end);
         let mut lists = self.lists.lock();
         lists.truncate(LISTS_MAX - 1);
-        lists.push_front((rest, usize::try_from(page.count).unwrap_or(0).saturating_sub(page.kvs.len())));
+        lists.push_front(RemainingKeys {
+            rest,
+            count: usize::try_from(page.count).unwrap_or(0).saturating_sub(page.kvs.len()),
+        });
     }
 }
 
@@ -97,11 +110,16 @@ fn is_page(r: &RangeRequest) -> bool {
         && [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision] == [0; 4]
 }
 
-/// Returns what a trace needs to know about a request.
-fn summary(request: &RangeRequest) -> (Kind, KeySummary) {
+/// What a trace needs to know about a request.
+pub(super) struct TraceSubject {
+    pub(super) kind: Kind,
+    pub(super) keys: KeySummary,
+}
+
+fn summary(request: &RangeRequest) -> TraceSubject {
     let kind = if request.range_end.is_empty() { Kind::Get } else { Kind::Scan };
     let target = KeySpan::new(&request.key, &request.range_end).target();
-    (kind, target.into_iter().collect())
+    TraceSubject { kind, keys: target.into_iter().collect() }
 }
 
 /// Counts and times a read up to its response. Parts that are sent later add their own time.
@@ -117,8 +135,17 @@ pub(super) async fn traced<T>(trace: &RequestTrace, read: impl Future<Output = R
 pub(super) struct PreparedRange {
     pub(super) request: RangeRequest,
     pub(super) view: View,
+    /// The newest LSN when the view was chosen. It goes into the header, also if the request names an older revision.
+    newest: Lsn,
     pub(super) known_count: usize,
     pub(super) trace: Arc<RequestTrace>,
+}
+
+/// The answer to a `Range` call.
+pub(super) struct RangeAnswer {
+    /// Empty if the answer is large.
+    pub(super) response: RangeResponse,
+    pub(super) large: Option<LargeResponse>,
 }
 
 impl PreparedRange {
@@ -145,18 +172,18 @@ impl EtcdApi {
     }
 
     pub(super) fn trace_range(&self, caller: &Caller, request: &RangeRequest) -> Arc<RequestTrace> {
-        let (kind, keys) = summary(request);
+        let TraceSubject { kind, keys } = summary(request);
         Arc::new(self.service().trace(kind, caller.request_sender(), keys))
     }
 
-    /// Checks a request, and chooses its view. Also returns the newest LSN.
+    /// Checks a request, and chooses its view.
     async fn prepare(
         &self,
         caller: &Caller,
         request: RangeRequest,
         delivery: DeliveryMode,
         trace: &Arc<RequestTrace>,
-    ) -> Result<(PreparedRange, Lsn), Error> {
+    ) -> Result<PreparedRange, Error> {
         check(&request)?;
         let span = KeySpan::new(&request.key, &request.range_end);
         caller.authorize(Action::Read, span.keys())?;
@@ -174,10 +201,11 @@ impl EtcdApi {
             check_range_not_torn(&view, at, range)?;
         }
         let known_count = self.ranges.take_count(view.lsn(), &request).unwrap_or(0);
-        Ok((PreparedRange { request, view, known_count, trace: Arc::clone(trace) }, newest))
+        Ok(PreparedRange { request, view, newest, known_count, trace: Arc::clone(trace) })
     }
 
-    fn parts(&self, rest: PreparedRange, newest: Lsn, delivery: DeliveryMode) -> Result<RangePartReader, Error> {
+    fn parts(&self, rest: PreparedRange, delivery: DeliveryMode) -> Result<RangePartReader, Error> {
+        let newest = rest.newest;
         match delivery {
             DeliveryMode::Direct | DeliveryMode::CaughtUp => {
                 Ok(RangePartReader { etcd: self.clone(), rest, header: self.header(newest), counted: 0 })
@@ -194,25 +222,25 @@ impl EtcdApi {
         delivery: DeliveryMode,
         trace: &Arc<RequestTrace>,
     ) -> Result<RangePartReader, Error> {
-        let (read, newest) = self.prepare(caller, request, delivery, trace).await?;
-        self.parts(read, newest, delivery)
+        let read = self.prepare(caller, request, delivery, trace).await?;
+        self.parts(read, delivery)
     }
 
     /// Reads a range into memory, as a part of another call.
     pub(super) async fn read_range(&self, caller: &Caller, request: RangeRequest) -> Result<RangeResponse, Error> {
-        let (kind, keys) = summary(&request);
+        let TraceSubject { kind, keys } = summary(&request);
         let trace = Arc::new(self.service().trace_part(kind, caller.request_sender(), keys));
-        Ok(traced(&trace, self.answer_range(caller, request, DeliveryMode::Whole, &trace)).await?.0)
+        Ok(traced(&trace, self.answer_range(caller, request, DeliveryMode::Whole, &trace)).await?.response)
     }
 
-    /// Executes `Range`. The response is empty if there is a large one.
+    /// Executes `Range`.
     pub(super) async fn answer_range(
         &self,
         caller: &Caller,
         request: RangeRequest,
         delivery: DeliveryMode,
         trace: &Arc<RequestTrace>,
-    ) -> Result<(RangeResponse, Option<LargeResponse>), Error> {
+    ) -> Result<RangeAnswer, Error> {
         let read = || self.answer_range_once(caller, request.clone(), delivery, trace);
         self.service().past_overdue(ReadOptions::default(), read).await
     }
@@ -223,8 +251,8 @@ impl EtcdApi {
         request: RangeRequest,
         delivery: DeliveryMode,
         trace: &Arc<RequestTrace>,
-    ) -> Result<(RangeResponse, Option<LargeResponse>), Error> {
-        let (read, newest) = self.prepare(caller, request, delivery, trace).await?;
+    ) -> Result<RangeAnswer, Error> {
+        let read = self.prepare(caller, request, delivery, trace).await?;
         let is_long_page = read.known_count.min(usize::try_from(read.request.limit).unwrap_or(0)) > SMALL_KEYS;
         let small = match read.request.range_end.is_empty() {
             _ if self.service().answers().are_too_many() => ReplyBudget::SMALL,
@@ -246,16 +274,16 @@ impl EtcdApi {
         if matches!(result, Err(Error::ResponseTooLarge)) {
             if delivery != DeliveryMode::Whole
                 && has_parts(&read.request)
-                && let Some(large) = Box::pin(self.parts(read.clone(), newest, delivery)?.measure()).await?
+                && let Some(large) = Box::pin(self.parts(read.clone(), delivery)?.measure()).await?
             {
-                return Ok((RangeResponse::default(), Some(large)));
+                return Ok(RangeAnswer { response: RangeResponse::default(), large: Some(large) });
             }
             result = in_turn(&self.ranges.large, self.ranges.bytes_max).await;
         }
         let response = result?;
         trace.returned_page(response.kvs.len(), returned_bytes(&response));
         self.ranges.keep_count(read.view.lsn(), &read.request, &response);
-        Ok((RangeResponse { header: self.header(newest), ..response }, None))
+        Ok(RangeAnswer { response: RangeResponse { header: self.header(read.newest), ..response }, large: None })
     }
 
     /// Runs a short read: on this thread, unless it has to wait for the disk or passes many invisible keys.

@@ -52,7 +52,7 @@ enum Op {
     DeletePrefix,
 }
 
-pub(crate) enum KeyOperation {
+enum KeyOperation {
     Put(Vec<u8>, Lifetime),
     Increment(i64),
     Delete,
@@ -71,22 +71,30 @@ pub(super) async fn batch(
     if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
         return Err(Failure::bad("a batch has its conditions in the body, not in If-Match or If-None-Match").into());
     }
-    let (conditions, changes) = parse(&receive_json(&node, Some(&connection), body).await?)?;
-    let operations: Vec<_> = changes.iter().map(|(key, change)| operation(key, change)).collect();
+    let ParsedBatch { conditions, changes } = parse(&receive_json(&node, Some(&connection), body).await?)?;
+    let operations: Vec<_> = changes.iter().map(operation).collect();
     let written = execute(&node, &caller, &headers, conditions, &operations).await?;
     let answer = serde_json::json!({ "lsn": written.position.lsn.0, "incremented": written.incremented });
     Ok((position(&written), json::respond(&node.service, &connection, &answer)).into_response())
 }
 
-type ParsedBatch = (Vec<Precondition>, Vec<(Vec<u8>, KeyOperation)>);
+pub(crate) struct ParsedBatch {
+    conditions: Vec<Precondition>,
+    changes: Vec<KeyChange>,
+}
+
+struct KeyChange {
+    key: Vec<u8>,
+    change: KeyOperation,
+}
 
 pub(crate) fn parse(body: &[u8]) -> Result<ParsedBatch, Failure> {
     let batch: Batch = json::parse("batch", body)?;
     let conditions = convert("conditions", batch.conditions, conditions::parse)?;
-    Ok((conditions, convert("operations", batch.operations, change)?))
+    Ok(ParsedBatch { conditions, changes: convert("operations", batch.operations, change)? })
 }
 
-fn change(json: JsonOperation) -> Result<(Vec<u8>, KeyOperation), String> {
+fn change(json: JsonOperation) -> Result<KeyChange, String> {
     let key = bytes("key", json.key, json.key_base64)?.filter(|key| !key.is_empty());
     let key = key.ok_or("the key is missing or empty")?;
     let ttl = json.ttl.as_deref().map(parse_duration).transpose()?;
@@ -100,10 +108,10 @@ fn change(json: JsonOperation) -> Result<(Vec<u8>, KeyOperation), String> {
         (Op::DeletePrefix, None, Lifetime::Forever, None) => KeyOperation::DeleteUpTo(KeyRange::prefix(&key).end),
         (Op::Delete | Op::DeletePrefix, ..) => return Err("a delete takes only a key".into()),
     };
-    Ok((key, change))
+    Ok(KeyChange { key, change })
 }
 
-fn operation<'a>(key: &'a [u8], change: &'a KeyOperation) -> Operation<'a> {
+fn operation(KeyChange { key, change }: &KeyChange) -> Operation<'_> {
     match change {
         KeyOperation::Put(value, lifetime) => lifetime.put(key, value),
         KeyOperation::Increment(by) => Operation::Increment(key, *by),

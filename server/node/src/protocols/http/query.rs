@@ -11,6 +11,9 @@ use percent_encoding::percent_decode_str;
 
 use crate::service::{Failure, ReadOptions};
 
+/// A read at this time gets the newest data.
+const END_OF_TIME: CommitTs = CommitTs(u64::MAX);
+
 #[derive(Debug)]
 pub(crate) struct QueryParameters(Vec<(String, Vec<u8>)>);
 
@@ -70,7 +73,7 @@ impl QueryParameters {
         }
         // A transaction reads other keys at the LSN of its first read. In mode `async`, a read waits only for the acknowledged writes
         // of its own keys, unless it names a time.
-        let time = self.switch("transaction")?.then_some(CommitTs(u64::MAX));
+        let time = self.switch("transaction")?.then_some(END_OF_TIME);
         let lsn = self.number("lsn")?.map(Lsn);
         Ok(ReadOptions { stale, max_lag, settled, lsn, time: time.filter(|_| lsn.is_none()), ..ReadOptions::default() })
     }

@@ -15,7 +15,7 @@ use crate::admin::Node;
 use crate::net::{Connection, MESSAGE_BYTES_MAX};
 use crate::protocols::body;
 use crate::service::traffic::OperationKeys;
-use crate::service::{Ack, AcknowledgedWrite, Code, Failure, Operation, Precondition, Write, deadline};
+use crate::service::{Ack, AckLevel, AcknowledgedWrite, Code, Failure, Operation, Precondition, Write, deadline};
 
 /// Whether the write may have fewer copies than the mode intends.
 const DEGRADED: HeaderName = HeaderName::from_static("mainstay-degraded");
@@ -80,11 +80,16 @@ pub(super) async fn execute(
     operations: &[Operation<'_>],
 ) -> Result<AcknowledgedWrite, HttpError> {
     caller.authorize(Action::Write, scopes(&conditions, operations))?;
-    let (ack, replicated) = level(headers)?;
+    let level = level(headers)?;
+    let ack = match level {
+        AckLevel::Local => Ack::Local,
+        AckLevel::Committed | AckLevel::Replicated => Ack::Committed,
+        AckLevel::Archived => Ack::Archived,
+    };
     let unanswered = unanswered(headers)?;
     let mut write = Write::new(conditions, ack, deadline(None), id(caller, headers)?);
     write.set_unanswered(unanswered);
-    if replicated {
+    if level == AckLevel::Replicated {
         write.wait_for_replicas();
     }
     let now = node.service.now();
@@ -149,13 +154,13 @@ pub(super) fn position(written: &AcknowledgedWrite) -> [(HeaderName, HeaderValue
     [(LSN, written.position.lsn.0.into()), (EPOCH, written.position.epoch.0.into()), (ACK, level), (DEGRADED, degraded)]
 }
 
-/// Returns what a write waits for, and whether it also waits for the replicas.
-fn level(headers: &HeaderMap) -> Result<(Ack, bool), Failure> {
+/// Returns the level that a write waits for.
+fn level(headers: &HeaderMap) -> Result<AckLevel, Failure> {
     Ok(match headers.get(ACK).map(HeaderValue::as_bytes) {
-        Some(b"local") => (Ack::Local, false),
-        None | Some(b"committed") => (Ack::Committed, false),
-        Some(b"replicated") => (Ack::Committed, true),
-        Some(b"archived") => (Ack::Archived, false),
+        Some(b"local") => AckLevel::Local,
+        None | Some(b"committed") => AckLevel::Committed,
+        Some(b"replicated") => AckLevel::Replicated,
+        Some(b"archived") => AckLevel::Archived,
         Some(_) => {
             return Err(Failure::bad("the header mainstay-ack must be local, committed, replicated or archived"));
         }

@@ -83,7 +83,7 @@ async fn follow(links: Arc<LinkManager>, id: u64) {
                 Err(failure) => {
                     add_primary(&mut addresses, &puller.link().contact, &failure);
                     worst = Some(more_telling(worst, failure));
-                    tried = tried + 1;
+                    tried += 1;
                     continue;
                 }
             };

@@ -30,8 +30,14 @@ async fn accept_at(address: &str, ca: &[u8], request: AcceptRequest) -> Result<A
     answer.map(tonic::Response::into_inner).map_err(|status| failure(address, &status))
 }
 
-/// Sends a request that changes nothing to the primary of a cluster. Returns its address and its answer.
-async fn ask(cluster: &LinkContact, request: &AcceptRequest) -> Result<(String, AcceptResponse), Failure> {
+/// What the primary of the inviting cluster has answered.
+struct PrimaryAnswer {
+    address: String,
+    group: AcceptResponse,
+}
+
+/// Sends a request that changes nothing to the primary of a cluster.
+async fn ask(cluster: &LinkContact, request: &AcceptRequest) -> Result<PrimaryAnswer, Failure> {
     let end = Instant::now() + PATIENCE;
     loop {
         let mut addresses = cluster.addresses.clone();
@@ -39,11 +45,11 @@ async fn ask(cluster: &LinkContact, request: &AcceptRequest) -> Result<(String, 
         let mut worst = None;
         while let Some(address) = addresses.get(tried).cloned() {
             match accept_at(&address, &cluster.ca, request.clone()).await {
-                Ok(answer) => return Ok((address, answer)),
+                Ok(group) => return Ok(PrimaryAnswer { address, group }),
                 Err(failure) => {
                     add_primary(&mut addresses, cluster, &failure);
                     worst = Some(more_telling(worst, failure));
-                    tried = tried + 1;
+                    tried += 1;
                 }
             }
         }
@@ -93,7 +99,7 @@ impl LinksApi {
     async fn create_user(&self, cluster: &str) -> Result<String, Failure> {
         self.delete_user(cluster).await?;
         self.accounts.create_user(&user_of(cluster), Role::Link.as_str(), Vec::new(), false).await?;
-        Ok(self.accounts.create_token(&user_of(cluster)).await?.1)
+        Ok(self.accounts.create_token(&user_of(cluster)).await?.token)
     }
 
     pub(super) async fn create_invitation(&self, request: InviteRequest) -> Result<Invitation, Failure> {
@@ -144,7 +150,7 @@ impl LinksApi {
         }
         self.has_user(&inviter.name).await?;
         let question = AcceptRequest { secret, contact: Some(own.clone()), dry_run: true, ..AcceptRequest::default() };
-        let (address, group) = ask(&contact, &question).await?;
+        let PrimaryAnswer { address, group } = ask(&contact, &question).await?;
         let plan = links.plan_join(&own, &inviter, &group, request.replace).await?;
         own.cluster = Some(plan.cluster.clone());
         let link_id = plan.link_id;

@@ -175,8 +175,9 @@ impl Admin for AdminApi {
     }
 
     async fn list_damage(&self, _: Request<v1::ListDamageRequest>) -> Result<Response<v1::ListDamageResponse>, Status> {
-        let (tables, log) = self.0.repair.damage().await.map_err(status)?;
-        Ok(Response::new(v1::ListDamageResponse { tables: tables.into_iter().map(damaged_table).collect(), log }))
+        let damage = self.0.repair.damage().await.map_err(status)?;
+        let tables = damage.tables.into_iter().map(damaged_table).collect();
+        Ok(Response::new(v1::ListDamageResponse { tables, log: damage.log }))
     }
 
     async fn scrub(&self, request: Request<v1::ScrubRequest>) -> Result<Response<Self::ScrubStream>, Status> {

@@ -58,6 +58,7 @@ fn condition(c: v1::Condition) -> Result<Precondition, Failure> {
         Some(v1::condition::Expect::Exists(false)) => Expect::Absent,
         Some(v1::condition::Expect::Version(v)) => Expect::Version(Lsn(v)),
         Some(v1::condition::Expect::Value(v)) => Expect::Value(v.to_vec()),
+        // The Rust and Python clients recognize a server without range conditions by the words "no expectation".
         None => return Err(Failure::bad("the condition has no expectation")),
     };
     Ok(Precondition::Key(Condition { keyspace: Keyspace::USER, key: c.key.to_vec(), expect }))
@@ -119,7 +120,8 @@ fn caller<T>(request: &Request<T>) -> Result<Caller, Status> {
 pub(super) fn write(
     service: &Service,
     r: v1::WriteRequest,
-    (caller, origin): (&Caller, &RequestSender),
+    caller: &Caller,
+    origin: &RequestSender,
     deadline: Instant,
     now: CommitTs,
     keys: &mut KeySummary,
@@ -238,8 +240,8 @@ impl Kv for KvApi {
         caller.authorize(Action::Write, written_keys(&request)).map_err(status)?;
         let origin = caller.request_sender();
         let mut keys = KeySummary::default();
-        let write = write(&self.service, request, (&caller, &origin), deadline, self.service.now(), &mut keys)
-            .map_err(status)?;
+        let write =
+            write(&self.service, request, &caller, &origin, deadline, self.service.now(), &mut keys).map_err(status)?;
         let done = self.service.write_for(origin, keys, write).await.map_err(status)?;
         Ok(Response::new(written(done)))
     }

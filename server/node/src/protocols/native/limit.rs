@@ -196,7 +196,8 @@ where
         };
         let is_slow = STREAMS.contains(&request.uri().path());
         let answers = data.map(|data| if is_slow { &data.streams } else { &data.answers });
-        let answers = answers.cloned().zip(connection.cloned());
+        let answers =
+            answers.cloned().zip(connection.cloned()).map(|(budget, connection)| CountedAnswers { budget, connection });
         let framing = Framing {
             bytes_max: match request.uri().path() {
                 _ if is_known => usize::MAX,
@@ -230,11 +231,17 @@ where
     }
 }
 
+/// The budget in which the unread parts of a response count, and their receiver.
+struct CountedAnswers {
+    budget: ReplyBudget,
+    connection: Connection,
+}
+
 /// The body of a response. The request is in progress until it is dropped.
 struct ResponseBody {
     body: Body,
     /// Counts the parts of the response until this connection has taken them.
-    answers: Option<(ReplyBudget, Connection)>,
+    answers: Option<CountedAnswers>,
     _slot: CallSlot,
 }
 
@@ -244,8 +251,8 @@ impl hyper::body::Body for ResponseBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        let Some((answers, connection)) = &self.answers else { return Poll::Ready(frame) };
-        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(|part| answers.send(part, connection)))))
+        let Some(CountedAnswers { budget, connection }) = &self.answers else { return Poll::Ready(frame) };
+        Poll::Ready(frame.map(|frame| Ok(frame?.map_data(|part| budget.send(part, connection)))))
     }
 
     fn is_end_stream(&self) -> bool {

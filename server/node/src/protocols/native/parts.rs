@@ -94,18 +94,37 @@ enum NextToken {
 /// Counts the parts of a message while its bytes arrive.
 #[derive(Debug)]
 pub(super) struct MessagePartCounter {
-    /// The messages that contain the next byte, and where each ends.
-    around: Vec<(&'static FieldSchemas, usize)>,
+    /// The messages that contain the next byte.
+    around: Vec<OpenMessage>,
     at: usize,
     next: NextToken,
-    /// The number that is being read, and how many bits are known.
-    number: (u64, u32),
+    /// The number that is being read.
+    number: PartialNumber,
     memory: usize,
+}
+
+#[derive(Debug)]
+struct OpenMessage {
+    fields: &'static FieldSchemas,
+    end: usize,
+}
+
+/// The part of a varint that has arrived.
+#[derive(Clone, Copy, Debug, Default)]
+struct PartialNumber {
+    value: u64,
+    bits: u32,
 }
 
 impl MessagePartCounter {
     pub(super) fn new(fields: &'static FieldSchemas) -> Self {
-        Self { around: vec![(fields, usize::MAX)], at: 0, next: NextToken::Tag, number: (0, 0), memory: 0 }
+        Self {
+            around: vec![OpenMessage { fields, end: usize::MAX }],
+            at: 0,
+            next: NextToken::Tag,
+            number: PartialNumber::default(),
+            memory: 0,
+        }
     }
 
     /// Takes the next bytes. Returns whether the parts may still be decoded. Malformed messages are left to the decoder.
@@ -121,20 +140,20 @@ impl MessagePartCounter {
                 continue;
             }
             // For the decoder, a field belongs to the message in which its tag starts.
-            if matches!(self.next, NextToken::Tag) && self.number.1 == 0 {
-                while self.around.last().is_some_and(|(_, end)| self.at >= *end) {
+            if matches!(self.next, NextToken::Tag) && self.number.bits == 0 {
+                while self.around.last().is_some_and(|message| self.at >= message.end) {
                     self.around.pop();
                 }
             }
             data = rest;
             self.at += 1;
-            let (value, bits) = self.number;
+            let PartialNumber { value, bits } = self.number;
             let value = value | u64::from(byte & 0x7f).checked_shl(bits).unwrap_or_default();
             if byte >= 0x80 {
-                self.number = (value, bits.saturating_add(7));
+                self.number = PartialNumber { value, bits: bits.saturating_add(7) };
                 continue;
             }
-            self.number = (0, 0);
+            self.number = PartialNumber::default();
             self.next = self.after(value);
             if self.memory > MEMORY_MAX {
                 return false;
@@ -150,9 +169,9 @@ impl MessagePartCounter {
                 match value & 7 {
                     0 => NextToken::Number,
                     1 => NextToken::Content(self.at + 8),
-                    2 => {
-                        NextToken::Length(self.around.last().and_then(|(fields, _)| fields.get(&(value >> 3))).copied())
-                    }
+                    2 => NextToken::Length(
+                        self.around.last().and_then(|message| message.fields.get(&(value >> 3))).copied(),
+                    ),
                     5 => NextToken::Content(self.at + 4),
                     // No message has a group. The decoder skips its fields, so their content could mislead this count.
                     3 => {
@@ -168,7 +187,7 @@ impl MessagePartCounter {
                 self.memory = self.memory.saturating_add(bytes);
                 match field.and_then(|f| MESSAGES.get(f.message?)) {
                     Some(fields) => {
-                        self.around.push((fields, end));
+                        self.around.push(OpenMessage { fields, end });
                         NextToken::Tag
                     }
                     None if end > self.at => NextToken::Content(end),

@@ -115,21 +115,26 @@ impl Ticket {
 #[derive(Default)]
 struct ReadyReplies {
     replies: Vec<v1::Reply>,
-    /// The requests to count, with their failures.
-    tickets: Vec<(Ticket, Option<Code>)>,
+    /// The requests to count.
+    tickets: Vec<FinishedRequest>,
     /// The keys of the writes that are not replied to, including those that are still in progress.
     write_keys: WriteKeys,
 }
 
+struct FinishedRequest {
+    ticket: Ticket,
+    failure: Option<Code>,
+}
+
 impl ReadyReplies {
     fn push(&mut self, ticket: Ticket, answer: Result<Answer, Failure>) {
-        self.tickets.push((ticket, answer.as_ref().err().map(Failure::counted_code)));
+        self.tickets.push(FinishedRequest { ticket, failure: answer.as_ref().err().map(Failure::counted_code) });
         self.replies.push(ticket.reply(answer));
     }
 
     /// Returns the replies for a message that is sent now.
     fn take(&mut self, now: Instant, unanswered: &mut UnansweredRequests, origin: &RequestSender) -> Vec<v1::Reply> {
-        for (ticket, failure) in self.tickets.drain(..) {
+        for FinishedRequest { ticket, failure } in self.tickets.drain(..) {
             let keys = || ticket.keys.map(|number| self.write_keys.get(number).clone()).unwrap_or_default();
             ticket.count(now, unanswered, failure, || SlowRequest {
                 sender: origin.clone(),
@@ -150,8 +155,19 @@ struct GroupResults {
     appended: Vec<(Ticket, Result<AppendedWrite, RejectedWrite>)>,
     /// An answer that can be sent.
     ready: Option<(Ticket, Result<Answer, Failure>)>,
-    /// A request that has waited for the quota of its user, and when it arrived.
-    due: Option<(Instant, v1::Request)>,
+    due: Option<DelayedRequest>,
+}
+
+/// A request that has waited for the quota of its user.
+struct DelayedRequest {
+    arrived: Instant,
+    request: v1::Request,
+}
+
+/// A request that may start, and its size.
+struct AdmittedRequest {
+    request: v1::Request,
+    bytes: usize,
 }
 
 struct Pipeline {
@@ -260,9 +276,12 @@ impl Pipeline {
         for request in requests {
             let bytes = request.encoded_len();
             match self.permit.admit(action(&request), keys(&request), bytes, timeout(&request)) {
-                Ok(Duration::ZERO) => admitted.push((request, bytes)),
+                Ok(Duration::ZERO) => admitted.push(AdmittedRequest { request, bytes }),
                 Ok(wait) => {
-                    let due = move |()| GroupResults { due: Some((arrived, request)), ..GroupResults::default() };
+                    let due = move |()| GroupResults {
+                        due: Some(DelayedRequest { arrived, request }),
+                        ..GroupResults::default()
+                    };
                     self.run_group(bytes, tokio::time::sleep(wait).map(due));
                 }
                 Err(f) => self.ready.push(Ticket::new(&request, arrived), Err(f)),
@@ -276,32 +295,30 @@ impl Pipeline {
         self.permit.refresh();
         let bytes = request.encoded_len();
         match self.permit.authorize(action(&request), keys(&request)) {
-            Ok(()) => self.execute(arrived, vec![(request, bytes)]),
+            Ok(()) => self.execute(arrived, vec![AdmittedRequest { request, bytes }]),
             Err(f) => self.ready.push(Ticket::new(&request, arrived), Err(f)),
         }
     }
 
-    /// Starts admitted requests, each with its size.
-    fn execute(&mut self, arrived: Instant, requests: Vec<(v1::Request, usize)>) {
+    /// Starts admitted requests.
+    fn execute(&mut self, arrived: Instant, requests: Vec<AdmittedRequest>) {
         let now = self.service.now();
         let mut tickets = Vec::new();
         let mut writes = Vec::new();
         let mut write_bytes = 0;
         let mut reads: Vec<(ReadOptions, Vec<PendingGet>)> = Vec::new();
-        for (request, bytes) in requests {
+        for AdmittedRequest { request, bytes } in requests {
             let deadline = deadline_after(arrived, timeout(&request));
             let mut ticket = Ticket::new(&request, arrived);
             let started = match request.request {
                 Some(Kind::Write(w)) => {
                     let (number, keys) = self.ready.write_keys.add();
                     ticket.keys = Some(number);
-                    kv::write(&self.service, w, (self.permit.caller(), &self.origin), deadline, now, keys).map(
-                        |write| {
-                            tickets.push(ticket);
-                            writes.push(write);
-                            write_bytes += bytes;
-                        },
-                    )
+                    kv::write(&self.service, w, self.permit.caller(), &self.origin, deadline, now, keys).map(|write| {
+                        tickets.push(ticket);
+                        writes.push(write);
+                        write_bytes += bytes;
+                    })
                 }
                 Some(Kind::Get(g)) => kv::get_at(&g).map(|at| {
                     let read = PendingGet { ticket, deadline, bytes, keys: g.keys };
@@ -316,6 +333,7 @@ impl Pipeline {
                 self.ready.push(ticket, Err(f));
             }
         }
+        // Writes that are appended together share their admission, and wake the log writer only once.
         if !writes.is_empty() {
             self.run_group(write_bytes, append(self.service.clone(), tickets, writes));
         }
@@ -345,7 +363,7 @@ impl Pipeline {
                 other => self.running.push(finish_alone(self.service.clone(), ticket, other).boxed()),
             }
         }
-        if let Some((arrived, request)) = done.due {
+        if let Some(DelayedRequest { arrived, request }) = done.due {
             self.resume(arrived, request);
         }
     }

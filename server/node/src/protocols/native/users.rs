@@ -42,8 +42,7 @@ impl v1::users_server::Users for UsersApi {
 
     async fn create_token(&self, request: Request<v1::CreateTokenRequest>) -> Answer<v1::CreateTokenResponse> {
         let r = noted(request, |r| format!("user {:?}", r.user))?;
-        let (id, token) = self.0.create_token(&r.user).await.map_err(status)?;
-        Ok(Response::new(v1::CreateTokenResponse { id, token }))
+        self.0.create_token(&r.user).await.map(Response::new).map_err(status)
     }
 
     async fn set_password(&self, request: Request<v1::SetPasswordRequest>) -> Answer<v1::SetPasswordResponse> {

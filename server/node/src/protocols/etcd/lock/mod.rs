@@ -30,7 +30,7 @@ impl Lock for EtcdApi {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
         let caller = caller(&request)?;
         let LockRequest { name, lease } = request.into_inner();
-        let (header, place) = self.acquire(&caller, name, lease, bytes::Bytes::new()).await?;
+        let queue::Acquired { header, place } = self.acquire(&caller, name, lease, bytes::Bytes::new()).await?;
         Ok(Response::new(LockResponse { header, key: place.key }))
     }
 
@@ -56,7 +56,7 @@ impl Election for EtcdApi {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {
         let caller = caller(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let (header, place) = self.acquire(&caller, name, lease, value).await?;
+        let queue::Acquired { header, place } = self.acquire(&caller, name, lease, value).await?;
         Ok(Response::new(CampaignResponse { header, leader: Some(place) }))
     }
 

@@ -74,6 +74,12 @@ impl Drop for WaiterGuard<'_> {
     }
 }
 
+/// A key that is the first of its queue.
+pub(super) struct Acquired {
+    pub(super) header: Option<ResponseHeader>,
+    pub(super) place: LeaderKey,
+}
+
 impl EtcdApi {
     /// Adds a key to a queue, and waits until it is the first. A repeated call with the same lease keeps its place.
     pub(super) async fn acquire(
@@ -82,7 +88,7 @@ impl EtcdApi {
         name: Bytes,
         mut lease: i64,
         value: Bytes,
-    ) -> Result<(Option<ResponseHeader>, LeaderKey), Status> {
+    ) -> Result<Acquired, Status> {
         let prefix = first(&name).key;
         caller.authorize(Action::Write, [KeyScope::Prefix(&prefix)]).map_err(status)?;
         if lease == 0 {
@@ -112,7 +118,7 @@ impl EtcdApi {
             };
             waiting.leave = (!older.kvs.is_empty()).then(|| leave.clone());
             // Only the client right behind a key wakes up when that key is deleted.
-            let Some(ahead) = older.kvs.first() else { return Ok((found.header, place)) };
+            let Some(ahead) = older.kvs.first() else { return Ok(Acquired { header: found.header, place }) };
             self.until_changed(&ahead.key, &place.key, after(found.header)).await?;
         }
     }

@@ -9,8 +9,9 @@ use mainstay_proto::etcd::{PutRequest, RequestOp, TxnRequest};
 use crate::protocols::etcd::collect;
 use crate::protocols::etcd::error::Error;
 use crate::protocols::etcd::keys::KeySpan;
+use crate::protocols::etcd::range::TraceSubject;
 use crate::service::Failure;
-use crate::service::traffic::{KeySummary, Kind};
+use crate::service::traffic::Kind;
 
 /// Maximum number of comparisons, and of operations in a branch. A nested transaction gets what its parent leaves.
 const OPERATIONS_MAX: usize = 128;
@@ -28,13 +29,14 @@ pub(super) struct UsedKeys<'a> {
 
 impl<'a> UsedKeys<'a> {
     /// Returns what is kept of the transaction if it is slow: the keys that it may write, or else those that it reads.
-    pub(super) fn summary(&self) -> (Kind, KeySummary) {
+    pub(super) fn summary(&self) -> TraceSubject {
         if !self.writes.is_empty() {
-            return (Kind::Write, self.writes.iter().filter_map(|write| write.span().target()).collect());
+            let keys = self.writes.iter().filter_map(|write| write.span().target()).collect();
+            return TraceSubject { kind: Kind::Write, keys };
         }
         let kind =
             if self.reads.iter().any(|span| matches!(span, KeySpan::Between(..))) { Kind::Scan } else { Kind::Get };
-        (kind, self.reads.iter().filter_map(|span| span.target()).collect())
+        TraceSubject { kind, keys: self.reads.iter().filter_map(|span| span.target()).collect() }
     }
 
     /// Returns the keys that are not in a range. A write reads its key, too.

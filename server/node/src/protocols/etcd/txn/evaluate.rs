@@ -21,7 +21,7 @@ use mainstay_proto::etcd::{
 use crate::protocols::etcd::EtcdApi;
 use crate::protocols::etcd::collect::RangeCollector;
 use crate::protocols::etcd::error::Error;
-use crate::protocols::etcd::keys::{KeySpan, decode, key_value, revision};
+use crate::protocols::etcd::keys::{DecodedValue, KeySpan, decode, key_value, revision};
 use crate::service::metadata::{EtcdMetadata, PortableMetadata};
 use crate::service::{Abort, detach_from_lease, lease_exists, put_next_version};
 
@@ -177,7 +177,7 @@ impl<'a> Evaluation<'a> {
         // Without a key, all numbers are 0, and there is no value to compare.
         let mut holds = compare.target() != CompareTarget::Value && is_true(compare, &KeyValue::default(), &[]);
         self.read(self.view, KeySpan::new(&compare.key, &compare.range_end), |_, lsn, envelope| {
-            let (numbers, value) = decode(lsn, envelope)?;
+            let DecodedValue { numbers, value } = decode(lsn, envelope)?;
             holds = is_true(compare, &numbers, value);
             Ok(holds)
         })?;
@@ -266,7 +266,7 @@ impl<'a> Evaluation<'a> {
             }
             match span {
                 KeySpan::Between(whole) if bytes > SINGLE_DELETES_BYTES => range = Some(whole),
-                _ => singles.push((key.to_vec(), decode(lsn, envelope)?.0.lease.cast_unsigned())),
+                _ => singles.push((key.to_vec(), decode(lsn, envelope)?.numbers.lease.cast_unsigned())),
             }
             bytes += cost(key, envelope);
             Ok(range.is_none() || needs_all)

@@ -19,9 +19,9 @@ use super::EtcdApi;
 use super::collect::returned_bytes;
 use super::error::Error;
 use super::keys::KeySpan;
-use super::range::{MEDIUM_BYTES, SMALL_BYTES};
+use super::range::{MEDIUM_BYTES, SMALL_BYTES, TraceSubject};
 use crate::access::{Action, Caller, KeyScope};
-use crate::net::ReplyBudget;
+use crate::net::{ReplyBudget, ReplyMemoryGuard};
 use crate::service::traffic::RequestTrace;
 use crate::service::{
     Abort, AdmissionRequest, Failure, Operation, ReadOptions, WriteSource, check_range_not_torn, deadline,
@@ -31,6 +31,16 @@ use evaluate::{EvaluationBudget, EvaluationResult, evaluate};
 
 /// Maximum size of the keys that a transaction with writes reads, in bytes.
 const WRITER_READS_MAX: usize = 48 << 20;
+
+/// What the evaluation of a transaction with writes leaves for the time after its commit.
+struct PendingResponse {
+    response: TxnResponse,
+    /// The response needs its memory while the write commits.
+    memory: ReplyMemoryGuard,
+    /// Set if a count of deleted keys is too low: the view in which they must be counted.
+    incomplete: Option<View>,
+    deletes_range: bool,
+}
 
 /// Returns a transaction with these operations and no comparison.
 pub(super) fn unconditional(requests: impl IntoIterator<Item = Request>) -> TxnRequest {
@@ -71,7 +81,7 @@ impl EtcdApi {
                 keys.chain(used.leases.iter().copied().map(KeyScope::Lease)),
             )?;
         }
-        let (kind, keys) = used.summary();
+        let TraceSubject { kind, keys } = used.summary();
         // The metrics count whole calls, and a lock runs several transactions.
         let trace = self.service().trace_part(kind, caller.request_sender(), keys);
         let _timer = trace.timer();
@@ -135,13 +145,12 @@ impl EtcdApi {
                     let done =
                         evaluate(self, view, txn, EvaluationBudget { read: Some(WRITER_READS_MAX), answer }, batch)?;
                     trace.examined(done.examined);
-                    // The response needs its memory while the write commits.
-                    Ok((
-                        done.response,
-                        answers.count(done.bytes),
-                        done.is_incomplete.then(|| view.clone()),
-                        done.deletes_range,
-                    ))
+                    Ok(PendingResponse {
+                        response: done.response,
+                        memory: answers.count(done.bytes),
+                        incomplete: done.is_incomplete.then(|| view.clone()),
+                        deletes_range: done.deletes_range,
+                    })
                 },
             );
             match attempt.await {
@@ -151,8 +160,8 @@ impl EtcdApi {
                 other => break other?,
             }
         };
-        let (mut response, guard, incomplete, deletes_range) = decided.result;
-        drop(guard);
+        let PendingResponse { mut response, memory, incomplete, deletes_range } = decided.result;
+        drop(memory);
         if deletes_range {
             self.service().report_range_delete(&caller.describe(), decided.lsn);
         }

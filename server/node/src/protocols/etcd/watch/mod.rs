@@ -49,20 +49,25 @@ impl Watch for EtcdApi {
             };
             let _ = queue.send(Err(error)).await;
         });
-        Ok(streaming::respond(ReceiverStream::new(responses).map_ok(|(response, _counted)| response)))
+        Ok(streaming::respond(ReceiverStream::new(responses).map_ok(|queued| queued.response)))
     }
 }
 
 /// The responses of a stream that its client has not taken yet.
 struct Outbox {
-    queue: mpsc::Sender<Result<(WatchResponse, ReplyMemoryGuard), Status>>,
+    queue: mpsc::Sender<Result<QueuedResponse, Status>>,
     budget: ReplyBudget,
+}
+
+struct QueuedResponse {
+    response: WatchResponse,
+    _memory: ReplyMemoryGuard,
 }
 
 impl Outbox {
     /// Queues a response that holds `bytes` of memory. If the client has gone, the task ends at its next wait.
     async fn send(&self, response: WatchResponse, bytes: usize) {
-        let _ = self.queue.send(Ok((response, self.budget.count(bytes)))).await;
+        let _ = self.queue.send(Ok(QueuedResponse { response, _memory: self.budget.count(bytes) })).await;
         if bytes > ChangePage::SMALL || self.budget.are_too_many() {
             // Build the next response only after the client has taken this one.
             drop(self.queue.reserve_many(WAITING_MAX).await);
