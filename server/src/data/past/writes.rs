@@ -2,9 +2,10 @@
 
 use mainstay_backup::restore::LogCursor;
 use mainstay_client::{Change, Changes, Operation};
-use mainstay_engine::Lsn;
 use mainstay_engine::record::Record;
-use mainstay_node::service::watch::{ChangeOperation, KeyRange, RecordChange};
+use mainstay_engine::{KeyRange, Lsn};
+use mainstay_node::service::watch::{ChangeOperation, RecordChange};
+use prost::bytes::Bytes;
 
 use super::Past;
 use super::archive::explain;
@@ -32,7 +33,7 @@ enum Source {
 struct ArchivedWrites {
     log: LogCursor,
     last: Lsn,
-    keys: KeyRange,
+    keys: KeyRange<Bytes>,
     records: u64,
     progress: Progress,
 }
@@ -88,7 +89,7 @@ impl<'a> PastWrites<'a> {
         Ok(ArchivedWrites {
             log: LogCursor::new(&archive.reader, Lsn(self.next - 1), last),
             last,
-            keys: KeyRange::prefix(&self.prefix),
+            keys: KeyRange::prefix(&self.prefix).map(Bytes::from),
             records: 0,
             progress: Progress::records("read the log", 0),
         })
@@ -111,7 +112,7 @@ impl ArchivedWrites {
 }
 
 /// Returns what a watch of the keys would show of a record.
-fn change_of(record: &Record<'_>, keys: &KeyRange) -> anyhow::Result<Option<Change>> {
+fn change_of(record: &Record<'_>, keys: &KeyRange<Bytes>) -> anyhow::Result<Option<Change>> {
     let Some(change) = RecordChange::decode(record)?.within(keys).filter(|change| !change.operations.is_empty()) else {
         return Ok(None);
     };
@@ -121,7 +122,7 @@ fn change_of(record: &Record<'_>, keys: &KeyRange) -> anyhow::Result<Option<Chan
         }
         ChangeOperation::Delete(key) => Operation::Delete { key: key.into() },
         ChangeOperation::DeleteRange(range) => {
-            Operation::DeleteRange { start: range.start.into(), end: range.end.into() }
+            Operation::DeleteRange { start: range.start.into(), end: range.end.into_encoded().into() }
         }
     });
     Ok(Some(Change {
