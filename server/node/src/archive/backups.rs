@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::base_backups::BaseBackups;
 use super::evidence::EvidenceCollector;
-use super::term::OwnerSession;
+use super::owner_session::OwnerSession;
 use crate::events::{EventLog, Kind};
 use crate::host::Host;
 

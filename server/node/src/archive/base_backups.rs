@@ -13,9 +13,9 @@ use mainstay_proto::v1;
 use mainstay_replication::driver::{Driver, RoleName};
 use tokio::sync::mpsc;
 
+use super::owner_session::OwnerSessions;
 use super::ownership::Ownership;
 use super::settings::BackupSettings;
-use super::term::OwnerSessions;
 use super::writer_id;
 use crate::events::{EventLog, Kind};
 use crate::service::{Code, Failure, RetryClass};

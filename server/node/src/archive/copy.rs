@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 
 use super::backups::report_prune;
 use super::base_backups::BaseBackups;
-use super::term::OwnerSession;
+use super::owner_session::OwnerSession;
 use super::test_restore::TestRestoreResult;
 use crate::events::{EventLog, Kind};
 

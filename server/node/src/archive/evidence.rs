@@ -34,8 +34,8 @@ use tokio::time::{sleep, timeout};
 
 use super::doubts::{Doubts, doubt_about};
 use super::layout::KnownLayout;
+use super::owner_session::{OwnerSession, OwnerSessions};
 use super::settings::StoredSettings;
-use super::term::{OwnerSession, OwnerSessions};
 use super::{BaseBackupState, OldestUnarchivedWrite};
 use crate::host::Host;
 use crate::service::system_keys::{SystemKey, delete, read_json};

@@ -3,7 +3,7 @@
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn, Position};
 
-use super::term::OwnerSession;
+use super::owner_session::OwnerSession;
 use crate::service::is_client_write;
 
 /// Maximum number of chunks of `CHUNK_BYTES` that one search reads. The next search continues from there.

@@ -15,7 +15,7 @@ use mainstay_replication::rule::{Member, NodeId, Part};
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::term::OwnerSession;
+use super::owner_session::OwnerSession;
 use crate::config::REPOSITORY;
 use crate::host::Host;
 

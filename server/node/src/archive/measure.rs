@@ -14,7 +14,7 @@ use mainstay_tasks::spawn_blocking;
 use tokio::time::timeout;
 
 use super::evidence::EvidenceCollector;
-use super::term::OwnerSession;
+use super::owner_session::OwnerSession;
 
 const MEASURE_INTERVAL: Duration = Duration::from_hours(24);
 /// Pause after a measurement that failed or was too small, unless the backups have doubled since.

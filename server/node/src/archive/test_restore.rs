@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
 use super::copy::CopyState;
-use super::term::OwnerSession;
+use super::owner_session::OwnerSession;
 use crate::config::Config;
 use crate::events::{EventDetails, EventLog, Kind};
 use crate::service::system_keys::{SystemKey, read_json, write_json};

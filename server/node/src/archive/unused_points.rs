@@ -8,7 +8,7 @@ use mainstay_replication::driver::Driver;
 use mainstay_tasks::periodic;
 use tokio::time::Instant;
 
-use super::term::OwnerSession;
+use super::owner_session::OwnerSession;
 
 /// Time between two listings while there are such restore points. It doubles up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
