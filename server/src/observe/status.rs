@@ -1,6 +1,7 @@
 //! `mainstay status`: what a failure would lose now, and the state of each node. [`mainstay_status`] has the verdict and the wording.
 
 use clap::Args;
+use mainstay_client::{Error, ErrorKind, ErrorReason, TlsMismatch};
 use mainstay_node::codes::Exit;
 
 use crate::failure::Hint;
@@ -31,19 +32,30 @@ pub(crate) async fn run(global: &GlobalArgs, _: StatusArgs) -> anyhow::Result<Ex
 /// # Errors
 /// Fails if no endpoint answers.
 pub(crate) async fn ask(global: &GlobalArgs) -> anyhow::Result<Vec<EndpointResponse>> {
-    let answers = mainstay_status::ask(&connect::client(global)?).await;
+    let results = connect::client(global)?.status_all().await;
+    let next = advice(results.iter().filter_map(|(_, result)| result.as_ref().err()));
+    let answers = mainstay_status::in_words(results);
     if answers.iter().any(|(_, r)| r.is_ok()) {
         return Ok(answers);
     }
     let each: Vec<_> =
         answers.iter().map(|(e, r)| format!("{e}: {}", r.as_ref().err().map_or("", String::as_str))).collect();
-    let next = if each.iter().any(|why| why.contains(" token")) {
-        "pass a certificate with --tls-cert, or a token in MAINSTAY_TOKEN"
-    } else {
-        "check that `mainstay server` is running there, or pass the right addresses with --endpoints HOST:PORT,…"
-    };
     Err(Hint { what: format!("no node answers ({})", each.join("; ")), next: next.into(), exit: Exit::Unavailable }
         .into())
+}
+
+/// Says what to do if every endpoint has failed with one of these errors.
+fn advice<'a>(mut errors: impl Iterator<Item = &'a Error>) -> &'static str {
+    // A node that rejects the caller is running.
+    let is_rejection =
+        |e: &&Error| e.kind() == ErrorKind::Unauthenticated || e.tls_mismatch() == Some(TlsMismatch::NodeRequiresTls);
+    match errors.find(is_rejection) {
+        Some(e) if e.reason() == Some(ErrorReason::UserSuspended) => "ask an administrator to confirm the users",
+        Some(_) => "pass a certificate with --tls-cert, or a token in MAINSTAY_TOKEN",
+        None => {
+            "check that `mainstay server` is running there, or pass the right addresses with --endpoints HOST:PORT,…"
+        }
+    }
 }
 
 /// Returns the table of the nodes. It shows their versions only if they differ.

@@ -51,8 +51,13 @@ pub type EndpointResponse = (String, Result<StatusResponse, String>);
 
 /// Requests the status of all members of the cluster.
 pub async fn ask(client: &Client) -> Vec<EndpointResponse> {
-    let all = client.status_all().await;
-    all.into_iter().map(|(e, r)| (e, r.map_err(|e| chain(&e)))).collect()
+    in_words(client.status_all().await)
+}
+
+/// Replaces the errors among the results of [`Client::status_all`] by their descriptions.
+#[must_use]
+pub fn in_words(results: Vec<(String, mainstay_client::Result<StatusResponse>)>) -> Vec<EndpointResponse> {
+    results.into_iter().map(|(endpoint, result)| (endpoint, result.map_err(|e| chain(&e)))).collect()
 }
 
 fn chain(e: &dyn std::error::Error) -> String {
