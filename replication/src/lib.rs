@@ -205,9 +205,10 @@
 //! | `core/claim.rs` | whether a node may lead when another cluster continues its data, or the archive has more |
 //! | `driver/step.rs`, `driver/run.rs` | the execution of effects, and the main loop |
 //! | `driver/ship.rs`, `driver/follow.rs` | the primary's and the replica's end of a stream |
-//! | `driver/outgoing.rs`, `driver/checkpoint.rs`, `driver/staged_transfer.rs`, `driver/staged_log.rs`, `driver/lost.rs` | a full transfer, its installation, and the records that it lacks |
+//! | `driver/outgoing.rs`, `driver/checkpoint.rs`, `driver/offer.rs` | a full transfer, and one that leaves out the tables of a base backup |
+//! | `driver/staged_transfer.rs`, `driver/staged_log.rs`, `driver/lost.rs` | the installation of a transfer, and the records that it lacks |
 //! | `driver/promise_file.rs` | the vote and the configuration on disk |
-//! | `driver/requests.rs`, `driver/status.rs` | what the server can request and observe |
+//! | `driver/requests.rs`, `driver/status.rs`, `driver/leadership.rs`, `driver/trouble.rs` | what the server can request and observe |
 //! | `driver/clocks.rs`, `driver/freshness.rs` | the clock of the cluster, and the age of a replica's data |
 //!
 //! [`Configuration`]: crate::configuration::Configuration
