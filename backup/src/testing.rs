@@ -21,7 +21,7 @@ use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::CheckpointFiles;
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, EpochStart, Lsn, Options, Position, TimelineId};
 use object_store::memory::InMemory;
 use object_store::path::Path as ObjectPath;
 use object_store::{
@@ -31,7 +31,7 @@ use object_store::{
 
 use crate::catalog::Catalog;
 use crate::names::ObjectName;
-use crate::owner::log_source::{EpochBeginning, RecordSource};
+use crate::owner::log_source::RecordSource;
 use crate::repository::access::RetryPolicy;
 use crate::repository::documents::{EpochDoc, FORMAT};
 use crate::repository::wal_object::WriterId;
@@ -237,8 +237,8 @@ impl MemoryLog {
 }
 
 impl RecordSource for MemoryLog {
-    fn epoch_start(&self, epoch: Epoch) -> Option<EpochBeginning> {
-        self.history.lock().unwrap().records.iter().find(|r| r.0.epoch >= epoch).map(|(at, _)| EpochBeginning {
+    fn epoch_start(&self, epoch: Epoch) -> Option<EpochStart> {
+        self.history.lock().unwrap().records.iter().find(|r| r.0.epoch >= epoch).map(|(at, _)| EpochStart {
             epoch: at.epoch,
             lsn: at.lsn,
             ts: at.ts,

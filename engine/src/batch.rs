@@ -352,12 +352,6 @@ impl Batch {
     }
 }
 
-/// Returns the first key after all keys with this prefix; empty if that is the end of the keyspace.
-#[must_use]
-pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    KeyRange::prefix(prefix).end.into_encoded()
-}
-
 /// The encoded operations of a valid batch, and their number.
 pub(crate) struct CheckedOps<'a> {
     pub(crate) ops: &'a [u8],
@@ -431,14 +425,6 @@ fn decode_op<'a>(c: &mut Cursor<'a>) -> Result<Op<'a>, Malformed> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-
-    #[test]
-    fn prefix_end_is_the_first_key_without_the_prefix() {
-        assert_eq!(prefix_end(b"ab"), b"ac");
-        assert_eq!(prefix_end(b"a\xff"), b"b");
-        assert_eq!(prefix_end(b"\xff\xff"), b"");
-        assert_eq!(prefix_end(b""), b"");
-    }
 
     #[test]
     fn limits_are_named_and_leave_the_batch_unchanged() {

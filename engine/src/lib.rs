@@ -65,7 +65,7 @@ cfg_select! {
         pub use error::{Error, Result};
         pub use key_range::{KeyBound, KeyRange};
         pub use limits::Options;
-        pub use lsn::{Chain, ClusterId, CommitTs, Epoch, HistoryFloor, Lsn, Position, TimelineId};
+        pub use lsn::{EpochStart, EpochStartLsn, Chain, ClusterId, CommitTs, Epoch, HistoryFloor, Lsn, Position, TimelineId};
         pub use store::Durability;
     }
     _ => {

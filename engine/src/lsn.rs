@@ -68,6 +68,32 @@ pub(crate) struct TimedLsn {
     pub(crate) ts: CommitTs,
 }
 
+/// The first record of an epoch.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct EpochStart {
+    /// The epoch that the record begins.
+    pub epoch: Epoch,
+    /// The LSN of the record.
+    pub lsn: Lsn,
+    /// The commit timestamp of the record.
+    pub ts: CommitTs,
+}
+
+/// Where an epoch starts in a log. Nodes compare their histories by a list of these.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EpochStartLsn {
+    /// The epoch.
+    pub epoch: Epoch,
+    /// The LSN of its first record.
+    pub lsn: Lsn,
+}
+
+impl From<EpochStart> for EpochStartLsn {
+    fn from(start: EpochStart) -> Self {
+        Self { epoch: start.epoch, lsn: start.lsn }
+    }
+}
+
 /// The oldest record at which the data can still be read. Flushes and merges drop the versions that only older reads could see.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HistoryFloor {

@@ -57,6 +57,15 @@ impl Worker for Flusher {
     }
 }
 
+/// Where a new timeline joins the restored data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Junction {
+    /// The last restored record.
+    pub last: Position,
+    /// The first record of the new timeline.
+    pub first: Position,
+}
+
 impl Builder {
     /// Starts building in `dir`, where the tables of the base backup already are, synced, as
     /// `tables/{id:032x}.table`. `manifest` is the content of its manifest. Without one the store starts empty, for a
@@ -176,7 +185,7 @@ impl Builder {
         parent: crate::TimelineId,
         epoch: Epoch,
         used: Lsn,
-    ) -> Result<(Position, Position)> {
+    ) -> Result<Junction> {
         let log = self.create_log()?;
         let landed = log.last();
         let start = TimelineStart { cluster: identity.cluster, timeline: identity.timeline, parent, fork: landed.lsn };
@@ -193,7 +202,7 @@ impl Builder {
         self.tree.flush_all()?;
         log.close()?;
         self.write_identity(identity)?;
-        Ok((landed, first))
+        Ok(Junction { last: landed, first })
     }
 
     /// Completes the copy of another node's data, on the same timeline.

@@ -15,7 +15,7 @@ use mainstay_engine::inspect;
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::table::verify_table;
 use mainstay_engine::value::Value;
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, KeyRange, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, EpochStartLsn, Error, KeyRange, Lsn, Options, TimelineId};
 
 type State = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -176,16 +176,20 @@ fn every_earlier_data_directory_opens_or_is_refused_by_format() {
         let before = contents(&dir);
         // These files can be read even if the directory does not open.
         let fs = Env::real().fs;
-        assert_eq!(inspect::state_files(&fs, &dir).unwrap().evidence, Some((Lsn(44), Lsn(44))), "{name}");
+        assert_eq!(
+            inspect::state_files(&fs, &dir).unwrap().evidence,
+            Some(inspect::KnownWatermarks { durable: Lsn(44), committed: Lsn(44) }),
+            "{name}"
+        );
         let tails = inspect::cut_tails(&*fs, &dir).unwrap();
         let checked: Vec<_> = tails.iter().map(|t| (t.epoch, t.from, t.to, t.check(&*fs).unwrap())).collect();
-        let cut = [(Epoch(4), Lsn(45), Lsn(46), (2, None))];
+        let cut = [(Epoch(4), Lsn(45), Lsn(46), inspect::TailCheck { records: 2, finding: None })];
         assert_eq!(checked, if written.cut_tail.is_some() { &cut[..] } else { &[] }, "{name}");
         let opened = Store::open_embedded(Env::real(), &dir, &Options::tiny());
         match (then, opened) {
             (Then::Opens, Ok(store)) => {
                 assert_eq!(read(&store), filled(), "{name}");
-                assert_eq!(store.epochs().unwrap(), [(Epoch(4), Lsn(39))], "{name}");
+                assert_eq!(store.epochs().unwrap(), [EpochStartLsn { epoch: Epoch(4), lsn: Lsn(39) }], "{name}");
                 let mut batch = Batch::new();
                 batch.put(b"and", b"on").unwrap();
                 store.write(&batch, &[], Durability::Synced).unwrap();

@@ -4,7 +4,7 @@
 //! with the same epoch and LSN.
 
 use mainstay_engine::limits::TIMELINE_LSN_JUMP;
-use mainstay_engine::{Epoch, Lsn, Position, Result};
+use mainstay_engine::{Epoch, EpochStartLsn, Lsn, Position, Result};
 
 /// The properties of a log that the comparison needs.
 pub trait LogFacts {
@@ -18,7 +18,7 @@ pub trait LogFacts {
     /// The record cannot be read. It must not be treated as absent.
     fn position_at(&self, lsn: Lsn) -> Result<Option<Position>>;
     /// Returns the known epochs with their first LSNs, ascending.
-    fn epochs(&self) -> Vec<(Epoch, Lsn)>;
+    fn epochs(&self) -> Vec<EpochStartLsn>;
 }
 
 /// The result of comparing a replica's log with this log: how the replica can catch up.
@@ -68,7 +68,7 @@ pub fn compare(log: &dyn LogFacts, last: Position, epoch_start: Lsn, commit: Lsn
     }
     let epochs = log.epochs();
     // The replica's last epoch ends in this log before the first later epoch.
-    let end = epochs.iter().find(|(e, _)| *e > last.epoch).map_or(log.last().lsn, |(_, start)| start.prev());
+    let end = epochs.iter().find(|start| start.epoch > last.epoch).map_or(log.last().lsn, |start| start.lsn.prev());
     let mut to = end.min(last.lsn.prev());
     // If this log is still in an older epoch there, it has no record of the replica's.
     if (Lsn(1)..=to).contains(&epoch_start) && log.position_at(to)?.is_some_and(|here| here.epoch < last.epoch) {
@@ -82,7 +82,7 @@ pub fn compare(log: &dyn LogFacts, last: Position, epoch_start: Lsn, commit: Lsn
 ///
 /// An epoch has only one primary. So if two logs contain the same LSN of the same epoch, they are equal up to this LSN.
 #[must_use]
-pub fn shared_end(ours: &[(Epoch, Lsn)], last: Lsn, theirs: &[(Epoch, Lsn)]) -> Option<Lsn> {
+pub fn shared_end(ours: &[EpochStartLsn], last: Lsn, theirs: &[EpochStartLsn]) -> Option<Lsn> {
     let theirs: Vec<_> = ranges(theirs, Lsn::MAX).collect();
     let shared = ranges(ours, last).filter_map(|own| {
         let other = theirs.iter().find(|other| other.epoch == own.epoch)?;
@@ -101,16 +101,16 @@ struct EpochRange {
 }
 
 /// Returns the ranges of the epochs of a log that ends at `last`.
-fn ranges(epochs: &[(Epoch, Lsn)], last: Lsn) -> impl Iterator<Item = EpochRange> {
-    epochs.iter().enumerate().map(move |(i, (epoch, start))| {
-        let end = epochs.get(i + 1).map_or(last, |(_, next)| {
+fn ranges(epochs: &[EpochStartLsn], last: Lsn) -> impl Iterator<Item = EpochRange> {
+    epochs.iter().enumerate().map(move |(i, start)| {
+        let end = epochs.get(i + 1).map_or(last, |next| {
             // The LSNs skip a range at the start of a timeline, and the older epoch has no records in it. For an epoch
             // with more records than this range, the result is too low. Then too many records are saved as lost writes,
             // never too few.
-            let jumps = next.0.saturating_sub(start.0) / TIMELINE_LSN_JUMP;
-            Lsn(next.0.saturating_sub(1 + jumps * TIMELINE_LSN_JUMP))
+            let jumps = next.lsn.0.saturating_sub(start.lsn.0) / TIMELINE_LSN_JUMP;
+            Lsn(next.lsn.0.saturating_sub(1 + jumps * TIMELINE_LSN_JUMP))
         });
-        EpochRange { epoch: *epoch, first: *start, last: end }
+        EpochRange { epoch: start.epoch, first: start.lsn, last: end }
     })
 }
 
@@ -140,8 +140,8 @@ mod tests {
             let run = self.runs.iter().find(|r| (r.1..=r.2).contains(&lsn.0));
             Ok(run.filter(|_| lsn.0 >= self.oldest).map(|run| pos(run.0, lsn.0)))
         }
-        fn epochs(&self) -> Vec<(Epoch, Lsn)> {
-            self.runs.iter().map(|r| (Epoch(r.0), Lsn(r.1))).collect()
+        fn epochs(&self) -> Vec<EpochStartLsn> {
+            self.runs.iter().map(|r| EpochStartLsn { epoch: Epoch(r.0), lsn: Lsn(r.1) }).collect()
         }
     }
 
@@ -198,7 +198,9 @@ mod tests {
 
     #[test]
     fn two_logs_are_equal_until_one_of_them_starts_another_epoch() {
-        let epochs = |list: &[(u64, u64)]| list.iter().map(|(e, l)| (Epoch(*e), Lsn(*l))).collect::<Vec<_>>();
+        let epochs = |list: &[(u64, u64)]| {
+            list.iter().map(|(e, l)| EpochStartLsn { epoch: Epoch(*e), lsn: Lsn(*l) }).collect::<Vec<_>>()
+        };
         let end = |ours: &[(u64, u64)], last, theirs: &[(u64, u64)]| {
             shared_end(&epochs(ours), Lsn(last), &epochs(theirs)).map(|l| l.0)
         };

@@ -90,33 +90,41 @@ fn code(e: &anyhow::Error, exit: Exit) -> &str {
     }
 }
 
+/// What an error means for a command.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Classified {
+    pub(super) exit: Exit,
+    /// The advice for the user.
+    pub(super) next: Option<String>,
+}
+
 /// Returns the exit code and the advice for an error.
-pub(super) fn classify(e: &anyhow::Error) -> (Exit, Option<String>) {
+pub(super) fn classify(e: &anyhow::Error) -> Classified {
     for cause in e.chain() {
         if cause.downcast_ref::<UsageError>().is_some() || cause.downcast_ref::<ConfigError>().is_some() {
-            return (Exit::Usage, None);
+            return Classified { exit: Exit::Usage, next: None };
         }
         if cause.downcast_ref::<NotFoundError>().is_some() {
-            return (Exit::NotFound, None);
+            return Classified { exit: Exit::NotFound, next: None };
         }
         if let Some(hint) = cause.downcast_ref::<Hint>() {
-            return (hint.exit, Some(hint.next.clone()));
+            return Classified { exit: hint.exit, next: Some(hint.next.clone()) };
         }
         if let Some(advised) = cause.downcast_ref::<AdvisedError>() {
-            return (Exit::Failed, Some(advised.next.clone()));
+            return Classified { exit: Exit::Failed, next: Some(advised.next.clone()) };
         }
         if let Some(client) = cause.downcast_ref::<mainstay_client::Error>() {
             let step = next_step(client);
             let exit = exit(client);
             let check = (exit == Exit::Unknown).then_some(CHECK_FIRST);
-            return (exit, step.or(check).map(str::to_owned));
+            return Classified { exit, next: step.or(check).map(str::to_owned) };
         }
         if let Some(backup) = cause.downcast_ref::<mainstay_backup::Error>() {
             let exit = if matches!(backup, mainstay_backup::Error::Url { .. }) { Exit::Usage } else { Exit::Failed };
-            return (exit, backup_step(backup));
+            return Classified { exit, next: backup_step(backup) };
         }
     }
-    (Exit::Failed, None)
+    Classified { exit: Exit::Failed, next: None }
 }
 
 /// Returns the advice for an error of a repository.
@@ -202,7 +210,7 @@ pub(super) fn report(e: &anyhow::Error, format: OutputFormat) -> ExitCode {
     if is_closed_pipe(e) {
         return ExitCode::from(Exit::Ok.code());
     }
-    let (exit, next) = classify(e);
+    let Classified { exit, next } = classify(e);
     if format == OutputFormat::Json {
         let error = e.to_string();
         let code = code(e, exit);
@@ -245,9 +253,12 @@ mod tests {
     #[test]
     fn usage_and_hints_are_found_below_contexts() {
         let e = usage("no").context("while asking");
-        assert_eq!(classify(&e).0, Exit::Usage);
+        assert_eq!(classify(&e).exit, Exit::Usage);
         let hint = Hint { what: "x".into(), next: "y".into(), exit: Exit::NotFound };
-        assert_eq!(classify(&anyhow::Error::new(hint).context("z")), (Exit::NotFound, Some("y".into())));
+        assert_eq!(
+            classify(&anyhow::Error::new(hint).context("z")),
+            Classified { exit: Exit::NotFound, next: Some("y".into()) }
+        );
         assert!(is_closed_pipe(&anyhow::Error::new(std::io::Error::from(ErrorKind::BrokenPipe)).context("out")));
     }
 }

@@ -94,7 +94,7 @@ impl BackupState {
                 (ProblemSource::Archiver, supervisor.status().last_error),
                 (
                     ProblemSource::LeftBehind,
-                    supervisor.left_behind().into_iter().map(|(_, text)| text).reduce(|a, b| format!("{a}; {b}")),
+                    supervisor.left_behind().into_iter().map(|left| left.text).reduce(|a, b| format!("{a}; {b}")),
                 ),
                 (ProblemSource::Key, checked.old_key),
                 (ProblemSource::Audit, checked.error.map(|e| format!("cannot check the repository: {e}"))),

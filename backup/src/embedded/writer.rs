@@ -7,7 +7,7 @@ use futures::future::join;
 use mainstay_engine::batch::{Batch, Keyspace};
 use mainstay_engine::store::Store;
 use mainstay_engine::value::Value;
-use mainstay_engine::{Epoch, Lsn};
+use mainstay_engine::{Epoch, EpochStart, Lsn};
 use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -21,7 +21,7 @@ use crate::catalog::base::BaseInfo;
 use crate::catalog::settings::{KEY, SettingsRecord};
 use crate::error::{Error, Result};
 use crate::evidence::recovery::Recovery;
-use crate::owner::log_source::{EpochBeginning, RecordSource};
+use crate::owner::log_source::RecordSource;
 use crate::owner::succession::{OperatorDecision, WaitReason};
 use crate::owner::{Claimant, Fence, Verdict, WriterInfo, WriterRole};
 use crate::repository::new_ulid;
@@ -197,7 +197,7 @@ impl BackupWorker {
         };
         let supervisor = Arc::new(Supervisor::new(self.source.clone(), fence, archived.clone(), upkeep));
         inherited.into_iter().for_each(|base| supervisor.inherit(base));
-        supervisor.left_behind().iter().for_each(|(_, text)| tracing::warn!("backups: {text}"));
+        supervisor.left_behind().iter().for_each(|left| tracing::warn!("backups: {}", left.text));
         self.shared.state.lock().supervisor = Some(Arc::clone(&supervisor));
         self.shared.report(ProblemSource::Ownership, None);
         supervisor
@@ -317,7 +317,7 @@ impl BackupWorker {
 
 fn id_of(store: &Store, log: &StoreLog) -> WriterId {
     let own = store.identity();
-    let EpochBeginning { epoch, ts: began, .. } = log.epoch_start(store.log().last().epoch).unwrap_or_default();
+    let EpochStart { epoch, ts: began, .. } = log.epoch_start(store.log().last().epoch).unwrap_or_default();
     // Node 0 stands for a copy in a repository.
     WriterId { cluster: own.cluster, timeline: own.timeline, epoch, node: 1, incarnation: began.0 }
 }

@@ -153,9 +153,7 @@ impl ObjectiveHistory {
     pub fn gaps(&self, from_us: u64, to_us: u64) -> [Vec<TimeSpan>; 2] {
         let [rpo, rto] = self.proved();
         let is_predicted = self.summaries.iter().any(|summary| summary.rto_ms.is_some());
-        let gaps_in = |proved| {
-            gaps(proved, from_us, to_us).into_iter().map(|(from_us, to_us)| TimeSpan { from_us, to_us }).collect()
-        };
+        let gaps_in = |proved| gaps(proved, from_us, to_us);
         [gaps_in(&rpo), if is_predicted { gaps_in(&rto) } else { Vec::new() }]
     }
 

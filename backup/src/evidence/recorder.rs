@@ -21,7 +21,7 @@ const PROMPT_UPLOADS: u32 = 8;
 pub const FIRST_BASE_US: u64 = 60_000_000;
 /// Good intervals are joined up to this length, and up to this fraction of the recorder's age. So a short period has a chart, too.
 const JOINED_US_MAX: u64 = 300_000_000;
-const JOINED_PART: u64 = 60;
+const JOINED_DIVISOR: u64 = 60;
 /// Maximum number of intervals of one objective, and of entries, that wait for the repository.
 const INTERVALS_MAX: usize = 4_000;
 const EVENTS_MAX: usize = 100;
@@ -378,7 +378,7 @@ impl Recorder {
             Objective::Rpo => &mut self.waiting.exposure,
             Objective::Rto => &mut self.waiting.restore,
         };
-        let longest_us = (new.to_us.saturating_sub(self.began_us) / JOINED_PART).min(JOINED_US_MAX);
+        let longest_us = (new.to_us.saturating_sub(self.began_us) / JOINED_DIVISOR).min(JOINED_US_MAX);
         let continues = |last: &&mut Interval| {
             (last.objective_ms, last.after_us, last.is_upper_bound) == (new.objective_ms, new.after_us, false)
                 && last.written_us == new.written_us

@@ -469,6 +469,15 @@ struct RecoveryDoc {
 
 impl Document for RecoveryDoc {}
 
+/// The records of recoveries in a repository.
+#[derive(Debug)]
+pub struct StoredRecoveries {
+    /// The records that could be read.
+    pub records: Vec<Recovery>,
+    /// Why each of the others could not.
+    pub unusable: Vec<Error>,
+}
+
 impl Repository {
     /// Stores a version of a record. Storing the same one again changes nothing.
     ///
@@ -485,7 +494,7 @@ impl Repository {
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn recoveries(&self) -> Result<(Vec<Recovery>, Vec<Error>)> {
+    pub async fn recoveries(&self) -> Result<StoredRecoveries> {
         let access = &self.access().await?;
         let read =
             |name: ObjectName| async move { split_object_error(read_document::<RecoveryDoc>(access, &name).await) };
@@ -499,7 +508,7 @@ impl Repository {
                 Err(e) => unusable.push(e),
             }
         }
-        Ok((all, unusable))
+        Ok(StoredRecoveries { records: all, unusable })
     }
 }
 

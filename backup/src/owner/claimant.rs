@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use mainstay_engine::record::Record;
-use mainstay_engine::{ClusterId, Epoch, Lsn, TimelineId};
+use mainstay_engine::{ClusterId, Epoch, EpochStart, Lsn, TimelineId};
 use mainstay_tasks::blocking;
 use ulid::Ulid;
 
 use super::compare::{ArchivedExtent, compare};
 use super::fence::{Fence, is_newest};
-use super::log_source::{EpochBeginning, RecordSource, position_at};
+use super::log_source::{RecordSource, position_at};
 use super::machine::{
     Action, Event, LackedRecord, OwnershipFacts, OwnershipMachine, PendingFence, TimelineOrder, Verdict,
 };
@@ -484,7 +484,7 @@ impl Claimant {
         let WriterId { cluster, timeline, epoch, node, .. } = writer.id;
         let log = Arc::clone(&writer.log);
         let (start_lsn, start_ts, start_chain) = blocking(move || {
-            let EpochBeginning { lsn, ts, .. } =
+            let EpochStart { lsn, ts, .. } =
                 log.epoch_start(epoch).ok_or_else(|| Error::Task(format!("epoch {epoch} has not begun")))?;
             Ok::<_, Error>((lsn, ts, position_at(&*log, lsn).ok().flatten().map(|at| at.chain)))
         })

@@ -7,10 +7,10 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
+use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, EpochStart, Lsn, Position, TimelineId};
 use mainstay_tasks::blocking;
 
-use super::log_source::{EpochBeginning, RecordSource};
+use super::log_source::RecordSource;
 use crate::catalog::base::BaseInfo;
 use crate::catalog::end::EpochTailReader;
 use crate::catalog::owners::OwnershipState;
@@ -129,7 +129,7 @@ pub(super) fn has(source: &dyn RecordSource, known: KnownRecord) -> Result<bool>
         Err(mainstay_engine::Error::LogGone { .. }) => {
             let start = source.start()?;
             // The hash of the record is gone, too. The store still knows where its epochs began, and those must fit the record.
-            let beginning = known.start_ts.map(|ts| EpochBeginning { epoch: known.epoch, lsn: known.lsn, ts });
+            let beginning = known.start_ts.map(|ts| EpochStart { epoch: known.epoch, lsn: known.lsn, ts });
             let began_there = beginning.is_none() || source.epoch_start(known.epoch) == beginning;
             let lasted = source.epoch_start(known.epoch.next()).is_none_or(|next| known.lsn < next.lsn);
             Ok(if start.lsn == known.lsn {

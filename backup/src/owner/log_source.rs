@@ -7,22 +7,11 @@ use std::sync::Arc;
 
 use mainstay_engine::log::{Chunk, Log, Reader};
 use mainstay_engine::record::Record;
-use mainstay_engine::{CommitTs, Epoch, Lsn, Position, Result};
+use mainstay_engine::{Epoch, EpochStart, Lsn, Position, Result};
 use parking_lot::Mutex;
 
 /// Bytes of the log to search at once.
 const SEARCH_BYTES: usize = 1 << 20;
-
-/// The first record of an epoch.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct EpochBeginning {
-    /// The epoch that the record begins.
-    pub epoch: Epoch,
-    /// The LSN of the record.
-    pub lsn: Lsn,
-    /// The commit timestamp of the record.
-    pub ts: CommitTs,
-}
 
 /// The log that an archiver reads. Calls may block, so the archiver makes them outside of the async threads.
 pub trait RecordSource: Send + Sync + 'static {
@@ -40,7 +29,7 @@ pub trait RecordSource: Send + Sync + 'static {
     fn read(&self, from: Lsn, upto: Lsn, max_bytes: usize) -> Result<Option<Chunk>>;
 
     /// Returns the record that began `epoch`, or else the next epoch. A store knows that even after its log has released that record.
-    fn epoch_start(&self, _epoch: Epoch) -> Option<EpochBeginning> {
+    fn epoch_start(&self, _epoch: Epoch) -> Option<EpochStart> {
         None
     }
 

@@ -75,11 +75,6 @@ impl Access {
         self.list_until(what, None, |_| Some(true), |_| false).await
     }
 
-    /// Returns the fields of [`Access::list_with_unknown`] as a pair.
-    pub(crate) async fn list(&self, what: ListingScope) -> Result<(Vec<ListedObject>, UnknownNames)> {
-        self.list_with_unknown(what).await.map(|Listing { objects, unknown }| (objects, unknown))
-    }
-
     /// As [`Access::list_with_unknown`], for any number of objects. Each part has later names than the one before.
     pub(crate) fn list_in_parts(&self, what: ListingScope) -> BoxStream<'_, Result<Listing>> {
         // The state is the name after which the next part begins, or `None` after the last part.
@@ -441,9 +436,9 @@ mod tests {
             access.create(&name, Bytes::from_static(b"an epoch")).await.unwrap();
         }
         store.set(Faults { slow_list: 59, ..Faults::default() });
-        assert_eq!(access.list(ListingScope::Epochs).await.unwrap().0.len(), 100);
+        assert_eq!(access.list_objects(ListingScope::Epochs).await.unwrap().len(), 100);
         store.set(Faults { slow_list: 61, ..Faults::default() });
-        let late = access.list(ListingScope::Epochs).await.unwrap_err();
+        let late = access.list_objects(ListingScope::Epochs).await.unwrap_err();
         assert!(late.is_transient() && late.to_string().contains("no answer within 60 s"), "{late}");
     }
 

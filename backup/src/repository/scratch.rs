@@ -28,6 +28,24 @@ fn below(url: &str, name: &str) -> String {
     format!("{}/{name}{options}", path.strip_suffix('/').unwrap_or(path))
 }
 
+/// The size of the archived log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ArchiveSize {
+    /// Number of the log objects.
+    pub objects: u64,
+    /// Their total size.
+    pub bytes: u64,
+}
+
+/// What could not be deleted.
+#[derive(Debug)]
+pub struct Leftovers {
+    /// Number of the objects that are left.
+    pub objects: usize,
+    /// Why the first one is left.
+    pub refusal: Option<Error>,
+}
+
 impl ScratchPrefix {
     /// Chooses a prefix below `url`, without any I/O.
     ///
@@ -73,22 +91,22 @@ impl ScratchPrefix {
     ///
     /// # Errors
     /// An error of the store.
-    pub async fn log_size(&self, name: &str) -> Result<(u64, u64)> {
+    pub async fn log_size(&self, name: &str) -> Result<ArchiveSize> {
         let objects = list(&self.0.stored(false).await?, Some(&Path::from(name).join("wal"))).await?;
-        Ok((objects.len() as u64, objects.iter().map(|object| object.size).sum()))
+        Ok(ArchiveSize { objects: objects.len() as u64, bytes: objects.iter().map(|object| object.size).sum() })
     }
 
-    /// Deletes everything in the prefix. Returns the number of objects that are left, and why the first one is.
+    /// Deletes everything in the prefix.
     ///
     /// # Errors
     /// The prefix cannot be listed, so it is not known what is left.
-    pub async fn remove(&self) -> Result<(usize, Option<Error>)> {
+    pub async fn remove(&self) -> Result<Leftovers> {
         if let Location::Directory(dir) = &self.0.inner.location {
             let fs = Arc::clone(&self.0.env().fs);
             let dir = dir.clone();
             return blocking(move || match fs.remove_dir_all(&dir) {
                 Err(e) if fs.exists(&dir).unwrap_or(true) => Err(Error::io("remove", &dir)(e)),
-                _ => Ok((0, None)),
+                _ => Ok(Leftovers { objects: 0, refusal: None }),
             })
             .await;
         }
@@ -102,7 +120,7 @@ impl ScratchPrefix {
             refusal = with_timeout(DELETE_TIMEOUT, all).await.err().map(|e| access.error("delete", first, &e));
             left = list(&access, None).await?;
         }
-        Ok((left.len(), refusal))
+        Ok(Leftovers { objects: left.len(), refusal })
     }
 }
 

@@ -29,9 +29,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use mainstay_engine::fs::write_atomic;
-use mainstay_engine::restore::Builder;
+use mainstay_engine::restore::{Builder, Junction};
 use mainstay_engine::store::Identity;
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, Position, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Lsn, Options, TimelineId};
 use mainstay_tasks::blocking;
 use tokio_util::sync::CancellationToken;
 
@@ -363,14 +363,6 @@ struct Prepared {
     start: ReplayStart,
 }
 
-/// Where the restored records end, and the new timeline begins.
-struct Junction {
-    /// The last restored record.
-    last: Position,
-    /// The first record of the new timeline. A standby has no such record, so this is `last`.
-    first: Position,
-}
-
 /// Locks and prepares the working directory. Hold it until the end: two restores must not write there.
 async fn destination_for(
     repository: &Repository,
@@ -483,8 +475,7 @@ impl<'a> Restore<'a> {
                 store.finish_seed(identity)?;
                 Junction { last, first: last }
             } else {
-                let (last, first) = store.finish(identity, parent, epoch, used)?;
-                Junction { last, first }
+                store.finish(identity, parent, epoch, used)?
             };
             destination.complete(&*fs)?;
             Ok(ends)

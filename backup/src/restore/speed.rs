@@ -33,7 +33,7 @@ const TRIAL_BYTES_MAX: u64 = 512 << 20;
 /// On a slow network, a dry run restores only what arrives in about this many seconds.
 const TRIAL_SECONDS: f64 = 3.0;
 /// Each sample uses at most this fraction of the free disk space.
-const TRIAL_SPACE_PART: u64 = 16;
+const TRIAL_SPACE_DIVISOR: u64 = 16;
 
 /// Returns the run of at most [`SAMPLE_OBJECTS`] consecutive slices with the most bytes.
 fn densest(slices: &[LogSlice]) -> &[LogSlice] {
@@ -80,7 +80,7 @@ pub fn try_out<'a>(
     Box::pin(async move {
         let access = repository.access().await?;
         let env = repository.env();
-        let free = env.fs.free_bytes(dir).unwrap_or(u64::MAX) / TRIAL_SPACE_PART;
+        let free = env.fs.free_bytes(dir).unwrap_or(u64::MAX) / TRIAL_SPACE_DIVISOR;
         let enough = ((reading.download_rate * TRIAL_SECONDS) as u64).min(TRIAL_BYTES_MAX).min(free).max(1);
         let speed = restore_sample(&access, env, plan, enough, dir, &Options::default()).await?;
         Ok(speed.extrapolate(reading.size))

@@ -18,9 +18,18 @@ use crate::upkeep::audit::{AUDIT_INTERVAL, AuditResult, Auditor, RepositoryDamag
 
 /// An audit that could not be completed is repeated after this fraction of the time for which audits have failed. So `status`
 /// recovers soon after a short outage, and a long one costs few requests.
-const RETRY_PART: u32 = 8;
+const RETRY_DIVISOR: u32 = 8;
 /// Number of repaired objects that an event names.
 const NAMED_MAX: usize = 5;
+
+/// A loss that a repository check has found.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FoundLoss {
+    /// When it was found.
+    pub at: CommitTs,
+    /// What was lost.
+    pub what: String,
+}
 
 /// What the audits of a repository have found.
 #[derive(Clone, Debug, Default)]
@@ -32,7 +41,7 @@ pub struct AuditStatus {
     /// Why the newest write cannot be restored.
     pub damage: Option<RepositoryDamage>,
     /// When the last loss was found, and what it was. It may be repaired.
-    pub last_loss: Option<(CommitTs, String)>,
+    pub last_loss: Option<FoundLoss>,
     /// When the repository was last known to be intact.
     pub intact_at: Option<CommitTs>,
     /// The times of the last loss.
@@ -184,7 +193,7 @@ impl AuditScheduler {
         schedule.next_look = now + scaled(SHORT_AUDIT_INTERVAL);
         schedule.next = now
             + match schedule.failing_since {
-                Some(since) => scaled(SHORT_AUDIT_INTERVAL).min(now.saturating_sub(since) / RETRY_PART),
+                Some(since) => scaled(SHORT_AUDIT_INTERVAL).min(now.saturating_sub(since) / RETRY_DIVISOR),
                 None if damage.is_some() => scaled(SHORT_AUDIT_INTERVAL),
                 None => scaled(AUDIT_INTERVAL),
             };
@@ -205,7 +214,7 @@ impl AuditScheduler {
         if !losses.is_empty() {
             let text = losses.join("; ");
             self.listener.on_event(AuditEvent::Damaged(format!("repository {url}: {text}")));
-            checked.last_loss = Some((now, text));
+            checked.last_loss = Some(FoundLoss { at: now, what: text });
         }
         if damage.is_none() && (checked.damage.is_some() || !repaired.is_empty()) {
             self.listener.on_event(AuditEvent::Repaired(format!(

@@ -130,7 +130,7 @@ impl<'a> DutyRunner<'a> {
         let Supervisor { source, upkeep, bases, audits, .. } = self.owner;
         let bases = bases.borrow().clone();
         let since = bases.newest().map_or(Lsn::MAX, |base| base.lsn);
-        let epochs = source.store.tree().epoch_history().iter().rev().take_while(|(_, start)| *start > since).count();
+        let epochs = source.store.tree().epoch_history().iter().rev().take_while(|start| start.lsn > since).count();
         let is_damaged = audits.needs_base();
         let now_us = self.owner.now().0;
         due(

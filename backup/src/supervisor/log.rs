@@ -6,10 +6,10 @@ use std::time::Duration;
 use mainstay_engine::log::{Chunk, Slot, SlotRoom};
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
-use mainstay_engine::{Epoch, Lsn, Position, Result};
+use mainstay_engine::{Epoch, EpochStart, Lsn, Position, Result};
 use parking_lot::Mutex;
 
-use crate::owner::log_source::{EpochBeginning, LogSource, RecordSource};
+use crate::owner::log_source::{LogSource, RecordSource};
 
 /// Time after which a slot that has lost its log is replaced.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,9 +45,8 @@ impl RecordSource for StoreLog {
         self.source.read(from, upto, max_bytes)
     }
 
-    fn epoch_start(&self, epoch: Epoch) -> Option<EpochBeginning> {
-        let (epoch, lsn) = self.store.tree().epoch_history().into_iter().find(|(own, _)| *own >= epoch)?;
-        self.store.tree().epoch_start_after(lsn.prev()).map(|(lsn, ts)| EpochBeginning { epoch, lsn, ts })
+    fn epoch_start(&self, epoch: Epoch) -> Option<EpochStart> {
+        self.store.tree().epoch_history().into_iter().find(|start| start.epoch >= epoch)
     }
 
     fn is_beyond_repair(&self) -> bool {

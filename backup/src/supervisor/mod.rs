@@ -158,6 +158,15 @@ pub struct Supervisor {
     backing_up: tokio::sync::Mutex<()>,
 }
 
+/// Says that a timeline lacks writes of the cluster that it has taken over from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeftBehindNotice {
+    /// The timeline that lacks the writes.
+    pub successor: TimelineId,
+    /// The description for the operator.
+    pub text: String,
+}
+
 impl Supervisor {
     /// Creates a supervisor. It raises `archived`, which must be zero.
     #[must_use]
@@ -224,9 +233,11 @@ impl Supervisor {
 
     /// Returns what the takeovers of the last day have left behind: for each, the timeline that lacks writes, and a text for users.
     #[must_use]
-    pub fn left_behind(&self) -> Vec<(TimelineId, String)> {
+    pub fn left_behind(&self) -> Vec<LeftBehindNotice> {
         let all = self.fence.left_behind(self.now());
-        all.iter().map(|left| (left.successor, left.describe(&self.source.repository))).collect()
+        all.iter()
+            .map(|left| LeftBehindNotice { successor: left.successor, text: left.describe(&self.source.repository) })
+            .collect()
     }
 
     /// Notes a new base backup, if it is one of this timeline in this repository. An audit and a prune are due after it.

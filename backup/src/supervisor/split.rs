@@ -19,6 +19,7 @@ use super::{ArchiveSource, RESTART_PAUSE};
 use crate::catalog::Catalog;
 use crate::catalog::end::archived_lsn;
 use crate::error::{Error, Result};
+use crate::evidence::recovery::StoredRecoveries;
 use crate::names::ObjectName;
 use crate::owner::log_source::{RecordSource, find_record};
 use crate::repository::remembered::DocumentCache;
@@ -125,7 +126,7 @@ impl ArchiveSource {
     }
 
     async fn find_takeover_us(&self, documents: &DocumentCache) -> Result<Option<u64>> {
-        let (catalog, (records, _)) =
+        let (catalog, StoredRecoveries { records, .. }) =
             tokio::try_join!(Catalog::salvage(&self.repository, documents), self.repository.recoveries())?;
         let next = catalog.ordered_timelines().into_iter().skip_while(|t| *t != self.writer.timeline).nth(1);
         let Some(doc) = next.and_then(|next| catalog.timelines.get(&next)) else { return Ok(None) };

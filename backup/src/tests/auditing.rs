@@ -53,8 +53,8 @@ async fn each_lost_object_is_written_again_or_reported() {
             assert!(is_harmless || findings(&audit) != (0, None), "{name}");
             if let Some(damage) = audit.damage {
                 assert!(damage.needs_base && (released > 0 || !name.starts_with("wal/")), "{name}: {damage:?}");
-                if let Some((lsn, _)) = damage.restorable {
-                    assert_eq!(lsn.0, (range_of(&name).start() - 1).max(10), "{name}");
+                if let Some(last) = damage.restorable {
+                    assert_eq!(last.lsn.0, (range_of(&name).start() - 1).max(10), "{name}");
                 }
                 base(&node, &history, 30, primary(2)).await;
                 assert_eq!(findings(&auditor.run(END).await.unwrap()), (0, None), "{name}");

@@ -288,8 +288,8 @@ impl Newcomer {
         Self { base: OfferedBase::new(repository, CLUSTER, base.id.0, disk), dir, tables }
     }
 
-    async fn link(&self) -> Result<RemoteTables, String> {
-        self.base.link(&Env::real(), &self.dir, &self.tables).await
+    async fn attach(&self) -> Result<RemoteTables, String> {
+        self.base.attach(&Env::real(), &self.dir, &self.tables).await
     }
 }
 
@@ -300,7 +300,7 @@ async fn an_empty_node_has_one_restore_point_for_all_attempts() {
     for (disk, expected) in [(2, 2), (2, 2), (3, 3)] {
         let node = Newcomer::of(&restored, disk).await;
         assert_eq!(node.base.tables().await.unwrap().len(), node.tables.len());
-        assert_eq!(node.link().await.unwrap().remaining().unwrap().tables, node.tables.len() as u64);
+        assert_eq!(node.attach().await.unwrap().remaining().unwrap().tables, node.tables.len() as u64);
         assert_eq!(points().await, expected);
     }
     for _ in 0..2 {
@@ -321,7 +321,7 @@ async fn an_empty_node_lists_no_table_during_a_prune_or_if_the_repository_lacks_
             _ => remove(&restored.bucket, &names(&restored.bucket, "base").await[0]).await,
         }
         let pins = names(&restored.bucket, "pin").await;
-        let why = node.link().await.unwrap_err();
+        let why = node.attach().await.unwrap_err();
         assert!(why.contains(says) && !node.dir.join("tables/REMOTE").exists(), "{why}");
         assert_eq!(names(&restored.bucket, "pin").await, pins);
     }
@@ -389,7 +389,7 @@ async fn the_list_of_tables_does_not_return_after_its_restore_point_is_gone() {
         let node = Newcomer::of(&restored, 2).await;
         let fs = SimFs::new(seed);
         fs.prepare_dir(&dir.join("tables")).unwrap();
-        let remote = node.base.link(&Env { fs: fs.clone(), ..Env::real() }, dir, &node.tables).await.unwrap();
+        let remote = node.base.attach(&Env { fs: fs.clone(), ..Env::real() }, dir, &node.tables).await.unwrap();
         let _fetching = remote.fetch();
         while repository.node_points().await.unwrap().len() > 1 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -411,11 +411,11 @@ async fn a_failed_sync_of_the_list_of_tables_ends_the_process() {
     let env =
         Env { fs: fs.clone(), fatal: Arc::new(move |why| fatal.try_send(why.to_owned()).unwrap()), ..Env::real() };
     fs.fail_next_sync();
-    node.base.link(&env, dir, &[]).await.unwrap_err();
+    node.base.attach(&env, dir, &[]).await.unwrap_err();
     assert!(ends.try_recv().unwrap().contains("cannot sync"));
 
     // A failed sync is also fatal when the list of remote tables is removed.
-    let remote = node.base.link(&env, dir, &[]).await.unwrap();
+    let remote = node.base.attach(&env, dir, &[]).await.unwrap();
     fs.fail_next_sync();
     let _fetching = remote.fetch();
     assert!(ends.recv().await.unwrap().contains("cannot sync"));

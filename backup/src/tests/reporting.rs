@@ -76,7 +76,7 @@ async fn the_history_reaches_the_copy_and_is_pruned() {
         .await
         .unwrap();
     assert_eq!(second.history(0, &[]).await.unwrap().history, part(1));
-    assert_eq!(second.recoveries().await.unwrap().0, std::slice::from_ref(&found));
+    assert_eq!(second.recoveries().await.unwrap().records, std::slice::from_ref(&found));
 
     damage(&copy, &names(&copy, "objectives").await[0], 30).await;
     let StoredHistory { history, unusable, .. } = second.history(0, &[]).await.unwrap();
@@ -87,7 +87,7 @@ async fn the_history_reaches_the_copy_and_is_pruned() {
         prune(&first, None, &"1d".parse().unwrap(), false).await.unwrap();
         assert_eq!(names(&store, "objectives").await.len(), objects);
     }
-    assert_eq!(first.recoveries().await.unwrap().0, [found]);
+    assert_eq!(first.recoveries().await.unwrap().records, [found]);
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
-use mainstay_engine::{CommitTs, Lsn, Position};
+use mainstay_engine::{Lsn, Position};
 use mainstay_tasks::blocking;
 
 use crate::catalog::base::BaseInfo;
@@ -54,7 +54,7 @@ pub struct RepositoryDamage {
     /// What is wrong, and what cannot be restored. Written for users.
     pub what: String,
     /// The last record that can still be restored, and its commit timestamp. `None` if that is not known.
-    pub restorable: Option<(Lsn, CommitTs)>,
+    pub restorable: Option<DatedLsn>,
     /// Whether a new base backup helps.
     pub needs_base: bool,
 }
@@ -67,7 +67,7 @@ impl RepositoryDamage {
     /// Describes a log that can be restored only up to a record.
     fn of_log(what: &str, DatedLsn { lsn, ts }: DatedLsn) -> Self {
         let what = format!("{what}, so nothing after {} (LSN {lsn}) can be restored", utc(ts));
-        Self { what, restorable: Some((lsn, ts)), needs_base: true }
+        Self { what, restorable: Some(DatedLsn { lsn, ts }), needs_base: true }
     }
 }
 

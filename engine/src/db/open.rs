@@ -82,7 +82,7 @@ impl OpenDb {
         // An unreadable key counts, too.
         let has_keys = |kind| store.view().scan_prefix(Keyspace::SYSTEM, &[kind], false).next().is_some();
         // The log of an outage stays until the backups start. It must not fill the disk of a program that never starts them.
-        let (log_bytes, _) = store.log().disk_usage();
+        let log_bytes = store.log().disk_usage().bytes;
         let slot = has_keys(REPOSITORY_KEY).then(|| store.log().slot_with_allowance("archiver", Lsn::ZERO, log_bytes));
         let has_ttl = AtomicBool::new(has_keys(expiry::INDEX));
         let workers = store.start_background()?;
@@ -201,7 +201,7 @@ pub(super) fn has_store(env: &Env, dir: &Path) -> Result<bool> {
 /// Writes what the first primary of new or restored data would write, so that nodes and repositories can continue this log.
 fn begin(store: &Store) -> Result<()> {
     let last = store.log().last();
-    if store.tree().epoch_history().last().is_some_and(|(epoch, _)| *epoch == last.epoch) {
+    if store.tree().epoch_history().last().is_some_and(|start| start.epoch == last.epoch) {
         return Ok(());
     }
     let epoch = last.epoch.next();

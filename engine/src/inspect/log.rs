@@ -10,7 +10,7 @@ use super::{Finding, read_state, state_files};
 use crate::error::{Error, Result};
 use crate::fs::Fs;
 use crate::log::inspect::{
-    AfterEnd, CutTailFile, DurableClaim, IntentContent, LogFile, SegmentHeader, SegmentState, SegmentWalk,
+    AfterEnd, CutTailFile, DurableClaim, IntentContent, LogFile, SegmentHeader, SegmentState, SegmentWalk, TailCheck,
     TruncationIntent, Unfinished, cut_tails, find_evidence, headerless_damage, log_files, read_cut_intent,
 };
 use crate::lsn::{Lsn, Position};
@@ -42,6 +42,15 @@ pub struct CheckedSegment {
     pub(crate) end_offset: u64,
 }
 
+/// A file with a truncated tail of the log that was checked.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedTail {
+    /// The file.
+    pub file: CutTailFile,
+    /// Number of its intact records.
+    pub records: u64,
+}
+
 /// The result of [`check_log`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogCheck {
@@ -53,8 +62,8 @@ pub struct LogCheck {
     pub unfinished: Option<Unfinished>,
     /// The position at which the next start will truncate the log, because a truncation is in progress.
     pub cut: Option<Position>,
-    /// Saved truncated tails, each with its number of records.
-    pub tails: Vec<(CutTailFile, u64)>,
+    /// Saved truncated tails.
+    pub tails: Vec<CheckedTail>,
     /// The damage that was found.
     pub findings: Vec<Finding>,
 }
@@ -82,7 +91,7 @@ pub fn check_log_in_directory(fs: &Arc<dyn Fs>, dir: &Path) -> Result<LogCheck> 
     let state = state_files(fs, dir)?;
     let manifest = read_state(fs, dir);
     let known = Known {
-        durable: state.evidence.map_or(Lsn::ZERO, |(durable, _)| durable),
+        durable: state.evidence.map_or(Lsn::ZERO, |known| known.durable),
         base: manifest.ok().filter(|m| m.finding.is_none()).map(|m| m.state.flushed),
     };
     let mut check = check_log(&**fs, dir, known)?;
@@ -111,9 +120,9 @@ pub fn check_log(fs: &dyn Fs, dir: &Path, known: Known) -> Result<LogCheck> {
     check.judge()?;
     let mut out = check.out;
     for tail in cut_tails(fs, dir)? {
-        let (records, finding) = tail.check(fs)?;
+        let TailCheck { records, finding } = tail.check(fs)?;
         out.findings.extend(finding);
-        out.tails.push((tail, records));
+        out.tails.push(CheckedTail { file: tail, records });
     }
     Ok(out)
 }

@@ -8,15 +8,16 @@ mod log;
 mod state;
 mod tables;
 
-pub use log::{CheckedSegment, Known, LogCheck, check_log, check_log_in_directory, check_segment};
+pub use log::{CheckedSegment, CheckedTail, Known, LogCheck, check_log, check_log_in_directory, check_segment};
 pub use state::{ManifestCheck, StateFiles, check_manifest, read_state, state_files};
-pub use tables::{TablesCheck, check_table, check_tables};
+pub use tables::{CheckedTable, TablesCheck, check_table, check_tables};
 
 pub use crate::finding::Finding;
 pub use crate::log::inspect::{
-    CutTailFile, FrameView, LogFile, RecordFile, SegmentHeader, SegmentReader, SegmentState, Unfinished, cut_tails,
-    log_files,
+    CutTailFile, FrameView, LogFile, RecordFile, SegmentHeader, SegmentReader, SegmentState, TailCheck, Unfinished,
+    cut_tails, log_files,
 };
+pub use crate::store::KnownWatermarks;
 pub use crate::table::inspect::{
     BlockView, Entries, EntryView, RangeView, Section, SpacedKey, TableOrigin, TableProperties, TableView,
 };

@@ -8,8 +8,7 @@ use super::tables::still_named;
 use super::{Finding, ManifestView, current_manifest, read_manifest};
 use crate::error::{Error, Result};
 use crate::fs::{Fs, OpenMode};
-use crate::lsn::Lsn;
-use crate::store::{Identity, read_evidence};
+use crate::store::{Identity, KnownWatermarks, read_evidence};
 use crate::table::table_name;
 
 /// Maximum number of attempts to read a manifest that a running process replaces.
@@ -21,7 +20,7 @@ pub struct StateFiles {
     /// The cluster and timeline of the data.
     pub identity: Option<Identity>,
     /// Known durable and committed LSN.
-    pub evidence: Option<(Lsn, Lsn)>,
+    pub evidence: Option<KnownWatermarks>,
     /// The damage that was found.
     pub findings: Vec<Finding>,
 }
@@ -41,7 +40,7 @@ pub fn state_files(fs: &Arc<dyn Fs>, dir: &Path) -> Result<StateFiles> {
         }
     }
     match read_evidence(&**fs, dir) {
-        Ok(evidence) => out.evidence = evidence.map(|known| (known.durable, known.committed)),
+        Ok(evidence) => out.evidence = evidence,
         Err(e) => out.findings.push(Finding::of(e, 0)?),
     }
     Ok(out)

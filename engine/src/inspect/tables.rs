@@ -28,22 +28,31 @@ pub struct TablesCheck {
     pub findings: Vec<Finding>,
 }
 
+/// The result of checking one table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckedTable {
+    /// Size of the file.
+    pub bytes: u64,
+    /// All damage that was found.
+    pub findings: Vec<Finding>,
+}
+
 /// Verifies a whole table file. Returns its size and the findings. With `expected`, also verifies that it is this
 /// table.
 ///
 /// # Errors
 /// `Io` if the file does not exist or cannot be read.
-pub fn check_table(fs: &Arc<dyn Fs>, path: &Path, expected: Option<&TableFile>) -> Result<(u64, Vec<Finding>)> {
+pub fn check_table(fs: &Arc<dyn Fs>, path: &Path, expected: Option<&TableFile>) -> Result<CheckedTable> {
     // `TableCheck` reports a missing file as damage, but here the caller decides whether it is.
     let file = fs.open(path, crate::fs::OpenMode::Read).map_err(|e| Error::io("open", path, e))?;
     let bytes = file.len().map_err(|e| Error::io("measure", path, e))?;
     drop(file);
     let mut check = match TableCheck::open(fs, path) {
         Ok(check) => check,
-        Err(e) => return Ok((bytes, vec![Finding::of(e, 0)?])),
+        Err(e) => return Ok(CheckedTable { bytes, findings: vec![Finding::of(e, 0)?] }),
     };
     while check.step(STEP_BYTES).is_some() {}
-    Ok((bytes, check.findings(path, expected)?))
+    Ok(CheckedTable { bytes, findings: check.findings(path, expected)? })
 }
 
 /// Verifies all tables in the manifest of `dir`. If the manifest cannot be read, verifies all files in `dir/tables`.
@@ -67,10 +76,10 @@ pub fn check_tables(fs: &Arc<dyn Fs>, dir: &Path) -> Result<TablesCheck> {
     for (id, expected) in wanted.chain(unexpected.into_iter().map(|id| (id, None))) {
         let path = tables_dir.join(table_name(id));
         match check_table(fs, &path, expected.as_ref()) {
-            Ok((bytes, found)) => {
+            Ok(CheckedTable { bytes, findings }) => {
                 out.tables += 1;
                 out.bytes += bytes;
-                out.findings.extend(found);
+                out.findings.extend(findings);
             }
             Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
                 if still_named(fs, dir, id)? {

@@ -333,9 +333,9 @@ impl Log {
 
     /// [`Log::last`], and the size of all records up to it that were appended since the log was opened or truncated.
     #[must_use]
-    pub fn last_with_bytes(&self) -> (Position, u64) {
+    pub fn last_with_bytes(&self) -> LogEndWithBytes {
         let head = lock(&self.shared.head);
-        (head.last, head.bytes)
+        LogEndWithBytes { last: head.last, bytes: head.bytes }
     }
 
     /// The position before the oldest record that can still be read.
@@ -547,10 +547,28 @@ impl Log {
 
     /// Bytes and number of the segments in use. Prepared and spare segments are not included.
     #[must_use]
-    pub fn disk_usage(&self) -> (u64, usize) {
+    pub fn disk_usage(&self) -> DiskUsage {
         let segments = lock(&self.shared.segments);
-        (segments.iter().map(|s| s.bytes).sum(), segments.len())
+        DiskUsage { bytes: segments.iter().map(|s| s.bytes).sum(), segments: segments.len() }
     }
+}
+
+/// The end of a log, and how much was appended up to there. Both are from the same moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogEndWithBytes {
+    /// The last record.
+    pub last: Position,
+    /// Size of the records that were appended since the log was opened or truncated.
+    pub bytes: u64,
+}
+
+/// What a log takes on the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Total size of the segments.
+    pub bytes: u64,
+    /// Number of the segments.
+    pub segments: usize,
 }
 
 /// The session of a client's write, and the write's number in it, as the header of a record has them.

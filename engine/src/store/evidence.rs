@@ -48,9 +48,11 @@ pub(crate) fn read_evidence(files: &dyn fs::Fs, dir: &Path) -> Result<Option<Kno
 
 /// LSNs known to be durable and committed on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct KnownWatermarks {
-    pub(crate) durable: Lsn,
-    pub(crate) committed: Lsn,
+pub struct KnownWatermarks {
+    /// The log was synced at least up to here.
+    pub durable: Lsn,
+    /// The records up to here were committed.
+    pub committed: Lsn,
 }
 
 impl KnownWatermarks {

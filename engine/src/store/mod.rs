@@ -33,12 +33,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 #[cfg(feature = "sim")]
 pub(crate) use decoders::decoders;
 pub(crate) use disk_space::unless_short;
+pub use evidence::KnownWatermarks;
 pub use group::WriteGroup;
 pub use identity::Identity;
 pub use pace::SizeClass;
 pub use repair::ClosedStore;
 pub use scrub::{ScrubPass, ScrubStats};
-pub use session::WriteId;
+pub use session::{RenewedSession, WriteId};
 pub use stalls::{StallStats, Stalls};
 pub use stats::StoreStats;
 pub use transact::{Newest, Transacted};
@@ -54,12 +55,12 @@ use crate::fault::{Bug, planted};
 use crate::fs::{LockGuard, OpenMode};
 use crate::limits::Options;
 use crate::log::{Log, Recovered};
-use crate::lsn::{CommitTs, Epoch, Lsn, Position, TimelineId};
+use crate::lsn::{CommitTs, Lsn, Position, TimelineId};
 use crate::record::Kind;
 use crate::space::SpaceBudget;
 use crate::tree::{Checkpoint, Found, Tree, View};
 use crate::watermark::Watermark;
-use evidence::KnownWatermarks;
+use crate::{EpochStart, EpochStartLsn};
 pub(crate) use evidence::{read_evidence, remove as remove_evidence};
 
 /// What an embedded write survives once the call has returned.
@@ -440,7 +441,7 @@ impl Store {
     ///
     /// # Errors
     /// Those of reading the log.
-    pub fn epochs(&self) -> Result<Vec<(Epoch, Lsn)>> {
+    pub fn epochs(&self) -> Result<Vec<EpochStartLsn>> {
         loop {
             // Read the position before the history: records applied in between are then found twice, not never.
             let applied = self.tree.applied().lsn;
@@ -453,14 +454,15 @@ impl Store {
     }
 
     /// Adds the epochs that begin in the log above `applied`.
-    fn epochs_after(&self, applied: Lsn, mut epochs: Vec<(Epoch, Lsn)>) -> Result<Vec<(Epoch, Lsn)>> {
+    fn epochs_after(&self, applied: Lsn, in_tree: Vec<EpochStart>) -> Result<Vec<EpochStartLsn>> {
+        let mut epochs: Vec<_> = in_tree.into_iter().map(EpochStartLsn::from).collect();
         let mut reader = self.log.reader(applied.next())?;
         while let Some(chunk) = reader.next(self.log.last().lsn, 1 << 20)? {
             for record in chunk.records() {
                 let h = record?.header;
-                let is_new = epochs.last().is_none_or(|(epoch, _)| *epoch < h.epoch);
+                let is_new = epochs.last().is_none_or(|last| last.epoch < h.epoch);
                 if h.kind == Kind::EpochStart && is_new {
-                    epochs.push((h.epoch, h.lsn));
+                    epochs.push(EpochStartLsn { epoch: h.epoch, lsn: h.lsn });
                 }
             }
         }

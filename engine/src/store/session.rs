@@ -70,6 +70,15 @@ pub(super) fn result(session: u64, found: &Found) -> Result<(WriteId, Position)>
     Ok((WriteId { session, sequence, request }, Position { epoch, lsn, chain: Chain::default(), ts }))
 }
 
+/// A session that the store remembers for longer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RenewedSession {
+    /// The ID of the session.
+    pub session: u64,
+    /// The LSN of its last write.
+    pub written: Lsn,
+}
+
 impl Newest {
     /// Adds to `batch` the results of up to `max` sessions from number `first` on, so that they last until `expiry`. Returns these
     /// sessions in ascending order, each with the LSN of its last write.
@@ -82,7 +91,7 @@ impl Newest {
         max: usize,
         expiry: CommitTs,
         batch: &mut Batch,
-    ) -> Result<Vec<(u64, Lsn)>> {
+    ) -> Result<Vec<RenewedSession>> {
         let mut renewed = Vec::new();
         for entry in self.scan(Keyspace::SYSTEM, KeyRange::between(&key(first), &[SESSION + 1]), false).take(max) {
             let entry = entry?;
@@ -93,7 +102,7 @@ impl Newest {
             let value =
                 Value { expiry: Some(expiry), metadata: metadata.as_flattened(), ..Value::decode(&found.envelope)? };
             batch.put_with(Keyspace::SYSTEM, &entry.key, &value)?;
-            renewed.push((session, position.lsn));
+            renewed.push(RenewedSession { session, written: position.lsn });
         }
         Ok(renewed)
     }

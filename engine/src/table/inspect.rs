@@ -1,6 +1,5 @@
 //! Inspects a table file: its properties, blocks and entries. Never writes, and does not use the block cache of a tree.
 
-use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -53,9 +52,9 @@ pub struct TableProperties {
     /// Size of the data blocks before compression, in bytes.
     pub raw_bytes: u64,
     /// Lowest and highest key; `None` without entries.
-    pub keys: Option<(SpacedKey, SpacedKey)>,
+    pub keys: Option<Span<SpacedKey>>,
     /// Lowest and highest LSN of entries and range deletes.
-    pub lsns: (Lsn, Lsn),
+    pub lsns: Span<Lsn>,
     /// Commit timestamp of the newest record that the table was made from.
     pub newest: CommitTs,
     /// Earliest and latest expiry in microseconds of commit time, or zero if no entry expires.
@@ -171,8 +170,8 @@ impl TableView {
             range_deletes: p.range_deletes,
             data_blocks: p.data_blocks,
             raw_bytes: p.raw_bytes,
-            keys: (p.entries > 0).then(|| (spaced(&p.min_key), spaced(&p.max_key))),
-            lsns: (p.min_lsn, p.max_lsn),
+            keys: (p.entries > 0).then(|| Span { first: spaced(&p.min_key), last: spaced(&p.max_key) }),
+            lsns: Span { first: p.min_lsn, last: p.max_lsn },
             newest: p.max_ts,
             expiry: p.expiry,
             superseded: p.superseded,
@@ -226,14 +225,19 @@ impl TableView {
         })
     }
 
-    /// Iterates over the entries with keys in `range` of a keyspace, or over all entries. An empty end of the range
-    /// means the end of the keyspace.
+    /// Iterates over all entries.
     #[must_use]
-    pub fn entries(&self, range: Option<(Keyspace, Range<&[u8]>)>) -> Entries {
-        let bounds = match range {
-            Some((space, r)) => internal_range(space, KeyRange::decode(r.start, r.end)),
-            None => KeyRange::all(),
-        };
+    pub fn entries(&self) -> Entries {
+        self.entries_within(KeyRange::all())
+    }
+
+    /// Iterates over the entries with keys in a range of one keyspace.
+    #[must_use]
+    pub fn entries_in(&self, keyspace: Keyspace, range: KeyRange<&[u8]>) -> Entries {
+        self.entries_within(internal_range(keyspace, range))
+    }
+
+    fn entries_within(&self, bounds: KeyRange) -> Entries {
         let history = self.0.properties().origin == Origin::History;
         Entries { cursor: TableCursor::new(Arc::clone(&self.0), Arc::new(bounds), false, CachePolicy::Bypass), history }
     }

@@ -111,9 +111,11 @@ pub(crate) struct KeyVersion {
 
 /// The lowest and the highest of some values. Unlike a range, it includes both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Span<T> {
-    pub(crate) first: T,
-    pub(crate) last: T,
+pub struct Span<T> {
+    /// The lowest value.
+    pub first: T,
+    /// The highest value.
+    pub last: T,
 }
 
 /// Size of a line in the processor's cache, in bytes.

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::KeyRange;
 use crate::batch::Keyspace;
 use crate::error::Result;
 use crate::lsn::{CommitTs, Lsn, TimedLsn};
 use crate::table::{internal_range, successor};
+use crate::{HistoryFloor, KeyRange};
 
 use super::merge_cursor::MergeCursor;
 use super::version::TreeVersion;
@@ -67,9 +67,8 @@ impl View {
 
     /// Returns the oldest position whose data can be read.
     #[must_use]
-    pub fn history_floor(&self) -> (Lsn, CommitTs) {
-        let floor = self.version().floor;
-        (floor.lsn, floor.ts)
+    pub fn history_floor(&self) -> HistoryFloor {
+        self.version().floor
     }
 
     /// Sets the commit timestamps of records. Those of records below [`View::history_floor`] may not be known anymore.

@@ -12,10 +12,10 @@ use super::{TableScrub, Tree, lock};
 use crate::error::Error;
 use crate::lsn::Lsn;
 use crate::suspects::SuspectFiles;
-use crate::table::TableFile;
 use crate::table::inspect::SpacedKey;
 use crate::table::inspect::spaced;
 use crate::table::reader::Table;
+use crate::table::{Span, TableFile};
 
 /// A damaged table of the tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,9 +27,9 @@ pub struct DamagedTable {
     /// Level of the table; `None` for a history table.
     pub level: Option<u8>,
     /// First and last key of the table; `None` without entries. Reads of other keys do not need it.
-    pub keys: Option<(SpacedKey, SpacedKey)>,
+    pub keys: Option<Span<SpacedKey>>,
     /// Lowest and highest LSN in the table.
-    pub lsns: (Lsn, Lsn),
+    pub lsns: Span<Lsn>,
     /// The error, with path and offset.
     pub what: String,
 }
@@ -78,8 +78,9 @@ impl Tree {
                 file: placed.file,
                 path: self.table_path(id),
                 level: (placed.level != HISTORY).then_some(placed.level),
-                keys: (properties.entries > 0).then(|| (spaced(&properties.min_key), spaced(&properties.max_key))),
-                lsns: (properties.min_lsn, properties.max_lsn),
+                keys: (properties.entries > 0)
+                    .then(|| Span { first: spaced(&properties.min_key), last: spaced(&properties.max_key) }),
+                lsns: Span { first: properties.min_lsn, last: properties.max_lsn },
                 what,
             })
         };

@@ -3,10 +3,9 @@
 use std::path::Path;
 
 use super::manifest::HISTORY;
-use super::manifest::{
-    Edit, EpochStart, LeveledTable, ManifestState, TimelineEvent, framed, put_header, replay, whole_state,
-};
+use super::manifest::{Edit, LeveledTable, ManifestState, TimelineEvent, framed, put_header, replay, whole_state};
 use super::manifest_file::{encode_state, manifest_name, parse_manifest_name};
+use crate::EpochStart;
 use crate::codec::Cursor;
 use crate::decoder::Decoder;
 use crate::lsn::{Chain, ClusterId, CommitTs, Epoch, HistoryFloor, Lsn, Position, TimelineId};

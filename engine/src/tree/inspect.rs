@@ -6,9 +6,10 @@ use std::sync::Arc;
 use crate::error::{Error, Result};
 use crate::finding::Finding;
 use crate::fs::{Fs, read_file};
-use crate::lsn::{CommitTs, Epoch, Lsn, Position};
+use crate::lsn::Position;
 use crate::record::TimelineStart;
 use crate::table::TableFile;
+use crate::{EpochStart, HistoryFloor};
 
 use super::manifest::HISTORY;
 use super::manifest::{
@@ -37,9 +38,9 @@ pub struct TreeState {
     /// The tables contain all records up to this position.
     pub flushed: Position,
     /// The oldest readable LSN, with its commit timestamp.
-    pub floor: (Lsn, CommitTs),
+    pub floor: HistoryFloor,
     /// The first record of each epoch.
-    pub epochs: Vec<(Epoch, Lsn, CommitTs)>,
+    pub epochs: Vec<EpochStart>,
     /// The record that started the timeline, if the tree has one.
     pub timeline: Option<TimelineStart>,
     /// The tables, in the order in which they were added.
@@ -50,8 +51,8 @@ impl From<&ManifestState> for TreeState {
     fn from(s: &ManifestState) -> Self {
         Self {
             flushed: s.flushed,
-            floor: (s.floor.lsn, s.floor.ts),
-            epochs: s.epochs.iter().map(|e| (e.epoch, e.lsn, e.ts)).collect(),
+            floor: s.floor,
+            epochs: s.epochs.clone(),
             timeline: s.timeline,
             tables: s.tables.iter().map(PlacedTable::from).collect(),
         }
@@ -72,11 +73,11 @@ pub struct ManifestEdit {
     /// New position up to which all records are in tables.
     pub flushed: Option<Position>,
     /// Epochs that started.
-    pub epochs: Vec<(Epoch, Lsn, CommitTs)>,
+    pub epochs: Vec<EpochStart>,
     /// Timeline that started.
     pub timeline: Option<TimelineStart>,
     /// New history floor.
-    pub floor: Option<(Lsn, CommitTs)>,
+    pub floor: Option<HistoryFloor>,
 }
 
 impl ManifestEdit {
@@ -89,11 +90,11 @@ impl ManifestEdit {
             flushed: edit.flushed,
             epochs: Vec::new(),
             timeline: None,
-            floor: edit.floor.map(|floor| (floor.lsn, floor.ts)),
+            floor: edit.floor,
         };
         for event in &edit.events {
             match event {
-                TimelineEvent::Epoch(e) => out.epochs.push((e.epoch, e.lsn, e.ts)),
+                TimelineEvent::Epoch(e) => out.epochs.push(*e),
                 TimelineEvent::Timeline(t) => out.timeline = Some(*t),
             }
         }

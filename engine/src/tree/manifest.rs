@@ -12,6 +12,7 @@ use std::path::Path;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
 
+use crate::EpochStart;
 use crate::codec::{Cursor, Malformed, put_slice, put_varint};
 use crate::error::{Error, Result};
 use crate::lsn::{Chain, CommitTs, Epoch, HistoryFloor, Lsn, Position};
@@ -40,13 +41,6 @@ const TAG_FLUSHED: u8 = 3;
 const TAG_EPOCH: u8 = 4;
 const TAG_TIMELINE: u8 = 5;
 const TAG_FLOOR: u8 = 6;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct EpochStart {
-    pub(crate) epoch: Epoch,
-    pub(crate) lsn: Lsn,
-    pub(crate) ts: CommitTs,
-}
 
 /// A record that starts an epoch or a timeline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -383,7 +377,7 @@ pub struct ManifestSummary {
     /// The tables, in the order of the manifest.
     pub tables: Vec<TableFile>,
     /// The first LSN of each epoch.
-    pub(crate) epoch_history: Vec<(Epoch, Lsn)>,
+    pub(crate) epoch_history: Vec<EpochStart>,
     /// The record that started the timeline; `None` if the tree has none.
     pub(crate) timeline: Option<TimelineStart>,
     /// The lowest readable LSN.
@@ -410,7 +404,7 @@ pub fn manifest_tables(bytes: &[u8]) -> Result<ManifestSummary> {
     Ok(ManifestSummary {
         position: s.flushed,
         tables: s.tables.iter().map(|t| t.file).collect(),
-        epoch_history: s.epochs.iter().map(|e| (e.epoch, e.lsn)).collect(),
+        epoch_history: s.epochs.clone(),
         timeline: s.timeline,
         history_floor: s.floor.lsn,
     })

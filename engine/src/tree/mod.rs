@@ -13,12 +13,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use arc_swap::Guard;
 
+use crate::EpochStart;
 use crate::batch::{Batch, Keyspace};
 use crate::env::Env;
 use crate::error::{Error, Result};
 use crate::exec::Wake;
 use crate::limits::{Options, TIMELINE_LSN_JUMP};
-use crate::lsn::{CommitTs, Epoch, HistoryFloor, Lsn, Position, TimedLsn};
+use crate::lsn::{CommitTs, HistoryFloor, Lsn, Position, TimedLsn};
 use crate::open_files::FileWait;
 use crate::record::{Record, RecordError, TimelineStart};
 use crate::space::SpaceBudget;
@@ -86,7 +87,7 @@ pub use view::{Entry, Found, View};
 use compaction::{CompactionState, Sweeper};
 use damage::DamagedTables;
 use expiry_filter::ExpiryFilter;
-use manifest::{EpochStart, HISTORY, LAST_LEVEL, LeveledTable, ManifestState, TimelineEvent};
+use manifest::{HISTORY, LAST_LEVEL, LeveledTable, ManifestState, TimelineEvent};
 use manifest_file::Manifest;
 use memtable::{ChunkPool, Memtable, RecordChanges};
 use pressure::WritePressure;
@@ -444,14 +445,14 @@ impl Tree {
 
     /// Returns the first LSN of each epoch, in ascending order.
     #[must_use]
-    pub fn epoch_history(&self) -> Vec<(Epoch, Lsn)> {
-        lock(&self.applier).epochs.iter().map(|e| (e.epoch, e.lsn)).collect()
+    pub fn epoch_history(&self) -> Vec<EpochStart> {
+        lock(&self.applier).epochs.clone()
     }
 
     /// Returns the LSN and the time of the first record after `lsn` that starts an epoch.
     #[must_use]
-    pub fn epoch_start_after(&self, lsn: Lsn) -> Option<(Lsn, CommitTs)> {
-        lock(&self.applier).epochs.iter().find(|e| e.lsn > lsn).map(|e| (e.lsn, e.ts))
+    pub fn epoch_start_after(&self, lsn: Lsn) -> Option<EpochStart> {
+        lock(&self.applier).epochs.iter().find(|e| e.lsn > lsn).copied()
     }
 
     /// Returns the record that started the current timeline; `None` if the tree has none.
@@ -464,7 +465,7 @@ impl Tree {
     #[must_use]
     pub fn first_lsn_after(&self, fork: Lsn) -> Lsn {
         // It begins one or more jumps after the fork, and its first epoch follows at once.
-        let near = self.epoch_start_after(fork).map_or_else(|| self.applied().lsn, |(lsn, _)| lsn);
+        let near = self.epoch_start_after(fork).map_or_else(|| self.applied().lsn, |start| start.lsn);
         let jumps = (near.0.saturating_sub(fork.0) / TIMELINE_LSN_JUMP).max(1);
         Lsn(fork.0.saturating_add(jumps * TIMELINE_LSN_JUMP))
     }

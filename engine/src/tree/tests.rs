@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::*;
-use crate::KeyRange;
 use crate::batch::{Batch, Keyspace, Op, ops};
 use crate::exec::Progress;
 use crate::fault::{Bug, plant};
@@ -17,6 +16,7 @@ use crate::record::{self, Header, Kind};
 use crate::rng::{Rng, SeededRng};
 use crate::table::verify_table;
 use crate::value::Value;
+use crate::{Epoch, KeyRange};
 
 #[cfg(feature = "sim")]
 mod bottom;
@@ -475,12 +475,12 @@ fn epochs_and_timeline_are_restored_from_the_manifest_and_the_log() {
     head.0.epoch = Epoch(2);
     let unflushed = head.record(Kind::EpochStart, 1, &[]);
     apply(&tree, &unflushed);
-    assert_eq!(tree.epoch_history(), [(Epoch(1), Lsn(2)), (Epoch(2), Lsn(3))]);
+    assert_eq!(epochs_of(&tree), [(Epoch(1), Lsn(2)), (Epoch(2), Lsn(3))]);
     drop(tree);
     let tree = Tree::open(env(2), dir.path(), &Options::tiny()).unwrap();
-    assert_eq!((tree.epoch_history(), tree.timeline()), (vec![(Epoch(1), Lsn(2))], Some(start)));
+    assert_eq!((epochs_of(&tree), tree.timeline()), (vec![(Epoch(1), Lsn(2))], Some(start)));
     apply(&tree, &unflushed);
-    assert_eq!(tree.epoch_history(), [(Epoch(1), Lsn(2)), (Epoch(2), Lsn(3))]);
+    assert_eq!(epochs_of(&tree), [(Epoch(1), Lsn(2)), (Epoch(2), Lsn(3))]);
     assert_eq!(tree.applied(), head.0);
 }
 
@@ -696,4 +696,8 @@ fn arbitrary_manifest_bytes_never_panic() {
         bytes.truncate(rng.below(bytes.len() as u64 + 1) as usize);
         let _ = manifest_tables(&bytes);
     }
+}
+
+fn epochs_of(tree: &Tree) -> Vec<(Epoch, Lsn)> {
+    tree.epoch_history().iter().map(|start| (start.epoch, start.lsn)).collect()
 }

@@ -83,7 +83,7 @@ fn a_reader_of_the_log_reports_damage_even_in_the_newest_segment() {
     let fixture = home(1);
     fixture.put('a', 10);
     let (fixture, _kept) = restart(fixture);
-    assert_eq!(fixture.store.log().disk_usage().1, 1);
+    assert_eq!(fixture.store.log().disk_usage().segments, 1);
     let segment = fixture.files("log")[0].clone();
     fixture.fs.flip_bit(&segment, IN_SEGMENT, 3).unwrap();
     read_log(&fixture).unwrap_err();

@@ -177,7 +177,7 @@ fn deletes_make_room_on_a_full_disk_at_once() {
         let db = disk.open();
         let values = disk.fill(&db, "a");
         assert!(values * (64 << 10) > mib * MIB / 3, "only {values} values fit into {mib} MiB");
-        assert_eq!(db.store().log().disk_usage().1, 1, "a flush would have freed a segment");
+        assert_eq!(db.store().log().disk_usage().segments, 1, "a flush would have freed a segment");
         (0..values).step_by(2).for_each(|n| _ = db.delete(format!("a{n:05}")).unwrap());
         let again = disk.fill(&db, "b");
         assert!(again > values / 4, "{again} values in the place of half of {values}");

@@ -10,7 +10,7 @@ use mainstay_engine::fs::sim::{FaultKind, OpClass, SimFs};
 use mainstay_engine::fs::{Fs, OpenMode};
 use mainstay_engine::restore::Builder;
 use mainstay_engine::store::{Durability, Identity, Store};
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, EpochStartLsn, Error, Lsn, Options, TimelineId};
 
 use crate::world::{Action, DIR, World};
 
@@ -289,7 +289,7 @@ fn the_list_of_epochs_is_complete_while_records_are_applied() {
             done.store(true, std::sync::atomic::Ordering::Release);
         });
         while !done.load(std::sync::atomic::Ordering::Acquire) {
-            for (i, (epoch, lsn)) in store.epochs().unwrap().into_iter().enumerate() {
+            for (i, EpochStartLsn { epoch, lsn }) in store.epochs().unwrap().into_iter().enumerate() {
                 let n = i as u64 + 1;
                 assert_eq!((epoch, lsn), (Epoch(n), Lsn(2 * n - 1)));
             }

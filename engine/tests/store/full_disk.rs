@@ -417,7 +417,7 @@ fn free_space_is_measured_for_each_file_system() {
     // There is always space for flushes, but no log is released.
     let refused = loop {
         match world.write() {
-            Ok(()) => assert!(world.store().log().disk_usage().1 < 100, "it never fills up"),
+            Ok(()) => assert!(world.store().log().disk_usage().segments < 100, "it never fills up"),
             Err(e) => break e,
         }
     };

@@ -62,7 +62,7 @@ fn read_at_open(records: u32) -> (u64, u64) {
     for n in 0..20_u32 {
         store.write(&put(&n.to_be_bytes(), 100), &[], Durability::Synced).unwrap();
     }
-    let (log, _) = store.log().disk_usage();
+    let log = store.log().disk_usage().bytes;
     assert_eq!(store.log().oldest(), Lsn(1), "the slot keeps all");
     drop(slot);
     store.close().unwrap();
@@ -112,7 +112,7 @@ fn the_length_of_the_log_is_bounded() {
             store.write(&batch, &[], Durability::Written).unwrap();
             if n % 20 == 0 {
                 maintain(&store);
-                most = most.max(store.log().disk_usage().0);
+                most = most.max(store.log().disk_usage().bytes);
             }
         }
         assert!(most <= bound, "{what}: {most} bytes of log, {bound} are allowed");
@@ -256,7 +256,7 @@ fn a_slot_retains_log_up_to_its_limit() {
         store.write(&put(&n.to_be_bytes(), 100), &[], Durability::Written).unwrap();
         if n % 20 == 0 {
             maintain(&store);
-            let (bytes, _) = store.log().disk_usage();
+            let bytes = store.log().disk_usage().bytes;
             assert!(bytes <= options.retained_log_bytes + 6 * options.segment_bytes, "{bytes} bytes at {n}");
             if slot.lost() && lost_at.is_none() {
                 lost_at = Some(bytes);
@@ -278,7 +278,7 @@ fn overwrite_until(store: &Store, is_done: impl Fn() -> bool) -> u64 {
         if n % 4 == 0 {
             maintain(store);
         }
-        largest = largest.max(store.log().disk_usage().0);
+        largest = largest.max(store.log().disk_usage().bytes);
     }
     panic!("the log has grown to {largest} bytes");
 }
@@ -290,7 +290,7 @@ fn a_slot_retains_its_allowance_until_that_ends() {
     let allowance = 8 * options.retained_log_bytes;
     let [kept, ended] = ["kept", "ended"].map(|name| store.log().slot_with_allowance(name, Lsn::ZERO, allowance));
     let plain = store.log().slot("plain", Lsn::ZERO);
-    overwrite_until(&store, || store.log().disk_usage().0 > allowance / 2);
+    overwrite_until(&store, || store.log().disk_usage().bytes > allowance / 2);
     assert_eq!([kept.lost(), ended.lost(), plain.lost()], [false, false, true]);
     ended.set_allowance(0);
     maintain(&store);
@@ -305,11 +305,11 @@ fn a_long_log_is_released_in_short_steps() {
     let options = Options { history_window_us: 0, ..Options::tiny() };
     let (_, _, store) = store(5, &options);
     let slot = store.log().slot_with_allowance("replica", Lsn::ZERO, u64::MAX);
-    overwrite_until(&store, || store.log().disk_usage().0 > 100 * options.segment_bytes);
+    overwrite_until(&store, || store.log().disk_usage().bytes > 100 * options.segment_bytes);
     drop(slot);
-    let mut before = store.log().disk_usage().0;
+    let mut before = store.log().disk_usage().bytes;
     while store.maintain_step().unwrap() == Progress::Worked {
-        let now = store.log().disk_usage().0;
+        let now = store.log().disk_usage().bytes;
         assert!(before.saturating_sub(now) <= 16 * options.segment_bytes, "from {before} to {now} bytes");
         before = now;
     }

@@ -122,7 +122,7 @@ fn a_single_table_can_be_checked_on_request() {
     assert_eq!((t.file.id, &t.path, t.level, t.lsns), (is.id, &table, Some(0), is.lsns));
     assert_eq!((&t.keys, t.file.bytes, t.file.entries), (&is.keys, is.bytes, is.entries));
     assert_eq!(t.file.blake3, *blake3::hash(&fixture.fs.read_all(&good).unwrap()).as_bytes());
-    assert_eq!(t.keys.as_ref().unwrap().0.key, b"m000");
+    assert_eq!(t.keys.as_ref().unwrap().first.key, b"m000");
     assert!(t.what.contains(table.to_str().unwrap()), "{}", t.what);
     assert_eq!(fixture.store.scrub_findings().len(), 1);
     fixture.store.repair_table(id(&table), &good).unwrap();

@@ -9,7 +9,7 @@ use mainstay_engine::error::{Error, Result};
 use mainstay_engine::fs::Fs;
 use mainstay_engine::fs::sim::{FaultKind, OpClass, SimFs};
 use mainstay_engine::log::Chunk;
-use mainstay_engine::restore::Builder;
+use mainstay_engine::restore::{Builder, Junction};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store};
 use mainstay_engine::tree::Entry;
@@ -71,7 +71,7 @@ fn a_replay_writes_no_log_and_its_result_equals_the_source() {
     let builder = replay(&env, &chunks).unwrap();
     assert_eq!(builder.position(), last);
     assert!(!fs.exists(&Path::new(DIR).join("log")).unwrap(), "the replay wrote a log");
-    let (landed, first) = builder.finish(IDENTITY, TimelineId(3), Epoch(4), Lsn::ZERO).unwrap();
+    let Junction { last: landed, first } = builder.finish(IDENTITY, TimelineId(3), Epoch(4), Lsn::ZERO).unwrap();
     assert_eq!(landed, last);
     let store = Store::open_embedded(env, Path::new(DIR), &Options::tiny()).unwrap();
     assert!(content(&store) == expected, "seed {SEED}");

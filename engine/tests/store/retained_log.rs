@@ -52,7 +52,7 @@ impl CutOffStore {
     }
 
     fn log_bytes(&self) -> u64 {
-        self.store.log().disk_usage().0
+        self.store.log().disk_usage().bytes
     }
 
     fn write(&self, batch: &Batch) -> Result<()> {

@@ -63,7 +63,7 @@ impl StoreFixture {
     /// The table that starts with this key.
     pub(crate) fn table_from(&self, key: &str) -> PathBuf {
         let fs: Arc<dyn Fs> = Arc::clone(&self.fs) as Arc<dyn Fs>;
-        let first = |f: &PathBuf| TableView::open(&fs, f).unwrap().properties().keys.map(|(low, _)| low.key);
+        let first = |f: &PathBuf| TableView::open(&fs, f).unwrap().properties().keys.map(|keys| keys.first.key);
         let all = self.files("table");
         all.into_iter().find(|f| first(f).is_some_and(|k| k == key.as_bytes())).unwrap()
     }
@@ -93,7 +93,7 @@ fn a_pass_reads_all_files_in_small_steps_and_bypasses_the_cache() {
     let steps = fixture.pass(512);
     let stats = fixture.store.stats().scrub;
     let tree = fixture.store.stats().tree;
-    let sealed = fixture.store.log().disk_usage().1 as u64 - 1;
+    let sealed = fixture.store.log().disk_usage().segments as u64 - 1;
     assert!(sealed > 1 && stats.files_total == sealed + tree.tables(), "{stats:?}");
     assert_eq!((stats.files_done, stats.bytes_done), (stats.files_total, stats.bytes_total));
     assert!(steps > stats.bytes_total / 2048, "{steps} steps for {} bytes", stats.bytes_total);

@@ -21,7 +21,7 @@ use mainstay_engine::fs::{File, Fs, LockGuard, OpenMode};
 use mainstay_engine::inspect::{self, Known, LogFile, RecordFile, SegmentReader, TableView};
 use mainstay_engine::rng::{Rng, SeededRng};
 use mainstay_engine::store::{Durability, Identity, Store};
-use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, Lsn, Options, TimelineId};
+use mainstay_engine::{ClusterId, CommitTs, Env, Epoch, Error, KeyRange, Lsn, Options, TimelineId};
 
 use super::reads::read;
 use super::world::State;
@@ -388,7 +388,7 @@ fn check(made: &Made, path: &Path, kind: Kind) -> Vec<(PathBuf, u64)> {
             }));
             found
         }
-        Kind::Table => inspect::check_table(fs, path, None).unwrap().1,
+        Kind::Table => inspect::check_table(fs, path, None).unwrap().findings,
         Kind::Manifest | Kind::Current => {
             let checked = inspect::check_manifest(fs, dir).unwrap();
             let mut found = checked.findings;
@@ -405,7 +405,7 @@ fn known(made: &Made) -> Known {
     let dir = Path::new(DATA);
     let evidence = inspect::state_files(&made.fs, dir).unwrap().evidence;
     let base = inspect::read_state(&made.fs, dir).unwrap().state.flushed;
-    Known { durable: evidence.map_or(Lsn::ZERO, |(durable, _)| durable), base: Some(base) }
+    Known { durable: evidence.map_or(Lsn::ZERO, |known| known.durable), base: Some(base) }
 }
 
 /// Whether damage in `path` may be reported for the file `said`. Damage in `CURRENT` shows as a missing manifest.
@@ -572,7 +572,7 @@ fn checking_arbitrary_bytes_never_panics() {
         let _ = inspect::check_segment(&*made.fs, path);
         if let Ok(table) = TableView::open(&made.fs, path) {
             let _ = table.blocks().map(Iterator::count);
-            let mut entries = table.entries(Some((Keyspace::USER, &b"key-004"[..]..&b"key-009"[..])));
+            let mut entries = table.entries_in(Keyspace::USER, KeyRange::between(b"key-004", b"key-009"));
             while matches!(entries.next(), Ok(Some(_))) {}
         }
         file.set_len(0).unwrap();

@@ -13,11 +13,11 @@ use crate::rule::DiskId;
 
 /// How far the log of a primary was on its disk, by its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct PrimaryDurable {
+pub struct PrimaryDurable {
     /// The primary.
-    primary: PeerId,
+    pub primary: PeerId,
     /// The last record that it has reported as synced.
-    durable: Lsn,
+    pub durable: Lsn,
 }
 
 impl Core {
@@ -29,8 +29,8 @@ impl Core {
 
     /// The last primary that this node has heard since its start, and the last record that was on its disk then.
     #[must_use]
-    pub fn last_primary(&self) -> Option<(DiskId, Lsn)> {
-        self.primary_durable.map(|known| (known.primary.disk, known.durable))
+    pub const fn last_primary(&self) -> Option<PrimaryDurable> {
+        self.primary_durable
     }
 
     /// The last record that `primary` has reported as synced. Zero unless it is the last primary that this node has heard.

@@ -33,6 +33,7 @@ use mainstay_engine::{Epoch, Lsn};
 
 pub use change::{ChangeRefusal, ConfigurationChange};
 pub use claim::Claim;
+pub use committed::PrimaryDurable;
 pub use early_ack::{EarlyAckPosition, UNCOMMITTED_MAX, UnplannedFailover};
 pub use election::{CandidateState, ForcedPromotion};
 pub use election_timeout::{ELECTION_TIMEOUT_MAX, SYNC_TIME_MAX};
@@ -309,7 +310,7 @@ pub struct Core {
     /// The last record that this node knows to be committed (R37).
     committed: LogEnd,
     /// The last primary that this node followed, and how far its log was on its disk.
-    primary_durable: Option<committed::PrimaryDurable>,
+    primary_durable: Option<PrimaryDurable>,
     random: u64,
     /// The newest format that this node reads.
     max_format: u32,

@@ -11,7 +11,7 @@ use mainstay_engine::log::Slot;
 use mainstay_engine::store::{Identity, final_if_sync};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::manifest_tables;
-use mainstay_engine::{Epoch, Error, Lsn, Position, Result, TimelineId};
+use mainstay_engine::{EpochStartLsn, Error, Position, Result, TimelineId};
 use mainstay_tasks::blocking;
 
 use super::receiver::{CheckpointParts, TransferReceiver, next_part};
@@ -152,7 +152,7 @@ pub(super) struct IncomingCheckpoint {
 pub(super) struct CheckpointHeader {
     pub(super) identity: Identity,
     pub(super) position: Position,
-    epochs: Vec<(Epoch, Lsn)>,
+    epochs: Vec<EpochStartLsn>,
     pub(super) manifest: Vec<u8>,
     /// All tables in the manifest, including those that the primary does not send.
     pub(super) tables: Vec<TableFile>,
@@ -191,7 +191,7 @@ pub(super) struct ReceivedTransfer {
     receiver: Arc<TransferReceiver>,
     /// The primary's timeline. Together with `epochs`, it describes the primary's history.
     timeline: TimelineId,
-    epochs: Vec<(Epoch, Lsn)>,
+    epochs: Vec<EpochStartLsn>,
     has_remote_tables: bool,
 }
 

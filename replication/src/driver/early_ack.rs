@@ -19,8 +19,17 @@ use tokio::sync::watch;
 
 use super::freshness::Freshness;
 use super::{Driver, EPOCHS_MAX, Hello};
-use crate::core::{Core, UnplannedFailover};
+use crate::core::{Core, PrimaryDurable, UnplannedFailover};
 use crate::rule::{DiskId, MEMBERS_MAX};
+
+/// A failover to this node that may have lost acknowledged writes.
+#[derive(Clone, Copy, Debug)]
+pub struct EpochFailover {
+    /// The epoch that began with it.
+    pub epoch: Epoch,
+    /// What this node knows about it.
+    pub failover: UnplannedFailover,
+}
 
 /// The acknowledgement state that other tasks can read without the core's lock.
 #[derive(Debug, Default)]
@@ -31,9 +40,9 @@ pub(super) struct SharedAckState {
     freshness: Freshness,
     replicated: Watermark,
     /// The epoch that this node leads or has led last, and the failover that began it.
-    failover: Mutex<Option<(Epoch, UnplannedFailover)>>,
+    failover: Mutex<Option<EpochFailover>>,
     /// The last primary that this node had heard before it led, and the last record on its disk.
-    predecessor: Mutex<Option<(DiskId, Lsn)>>,
+    predecessor: Mutex<Option<PrimaryDurable>>,
     first_hellos: Mutex<FirstHellos>,
     cut: watch::Sender<Option<CutTail>>,
     /// Whether the end of the local log may have been acknowledged although it is not committed.
@@ -70,8 +79,10 @@ impl SharedAckState {
         if core.leads().is_some() {
             *self.predecessor.lock() = core.last_primary();
         }
-        if let Some(failover) = core.leads().zip(core.failover()) {
-            *self.failover.lock() = Some(failover);
+        if let Some(epoch) = core.leads()
+            && let Some(failover) = core.failover()
+        {
+            *self.failover.lock() = Some(EpochFailover { epoch, failover });
         }
     }
 
@@ -146,13 +157,13 @@ impl Driver {
 
     /// The last failover to this node that may have lost acknowledged writes, and the epoch that began with it.
     #[must_use]
-    pub fn failover(&self) -> Option<(Epoch, UnplannedFailover)> {
+    pub fn failover(&self) -> Option<EpochFailover> {
         *self.early_acks.failover.lock()
     }
 
     /// The last primary that this node had heard before it became the primary itself, and the last record that was on its disk then.
     #[must_use]
-    pub fn predecessor(&self) -> Option<(DiskId, Lsn)> {
+    pub fn predecessor(&self) -> Option<PrimaryDurable> {
         *self.early_acks.predecessor.lock()
     }
 

@@ -290,7 +290,7 @@ async fn uncommitted_start(store: &Arc<Store>, epoch: Epoch) -> Option<Lsn> {
     }
     let store = Arc::clone(store);
     let epochs = blocking(move || store.epochs()).await.ok()?;
-    epochs.into_iter().find_map(|(found, start)| (found == epoch).then_some(start))
+    epochs.into_iter().find(|start| start.epoch == epoch).map(|start| start.lsn)
 }
 
 impl Driver {

@@ -4,7 +4,7 @@
 //! saved in `diverged/`, where cut tails are kept as well.
 
 use mainstay_engine::store::Store;
-use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
+use mainstay_engine::{EpochStartLsn, Error, Lsn, Result, TimelineId};
 
 use crate::lineage::shared_end;
 
@@ -14,7 +14,7 @@ use crate::lineage::shared_end;
 ///
 /// # Errors
 /// The store has stopped.
-pub(super) fn save(store: &Store, timeline: TimelineId, epochs: &[(Epoch, Lsn)], acknowledged: bool) -> Result<bool> {
+pub(super) fn save(store: &Store, timeline: TimelineId, epochs: &[EpochStartLsn], acknowledged: bool) -> Result<bool> {
     let last = store.log().last().lsn;
     let saved = store.epochs().and_then(|ours| {
         let Some(shared) = shared_end(&ours, last, epochs) else { return Ok(last == Lsn::ZERO) };
@@ -43,9 +43,11 @@ pub(super) fn save(store: &Store, timeline: TimelineId, epochs: &[(Epoch, Lsn)],
 mod tests {
     use std::path::Path;
 
+    use mainstay_engine::Epoch;
     use mainstay_engine::batch::Batch;
     use mainstay_engine::clock::SimClock;
     use mainstay_engine::fs::sim::SimFs;
+    use mainstay_engine::inspect::TailCheck;
     use mainstay_engine::inspect::{CutTailFile, cut_tails};
     use mainstay_engine::limits::TIMELINE_LSN_JUMP;
     use mainstay_engine::store::Identity;
@@ -84,11 +86,12 @@ mod tests {
     /// What is saved when the cluster went on with these epochs: first and last LSN, and whether it may have been committed.
     fn saved(timeline: TimelineId, epochs: &[(u64, u64)]) -> Vec<(u64, u64, bool)> {
         let store = old_primary();
-        let epochs: Vec<_> = epochs.iter().map(|(epoch, lsn)| (Epoch(*epoch), Lsn(*lsn))).collect();
+        let epochs: Vec<_> =
+            epochs.iter().map(|(epoch, lsn)| EpochStartLsn { epoch: Epoch(*epoch), lsn: Lsn(*lsn) }).collect();
         assert!(save(&store, timeline, &epochs, false).unwrap());
         let files = cut_tails(&*store.env().fs, store.dir()).unwrap();
         let check = |f: &CutTailFile| {
-            assert_eq!(f.check(&*store.env().fs).unwrap(), (f.to.0 - f.from.0 + 1, None));
+            assert_eq!(f.check(&*store.env().fs).unwrap(), TailCheck { records: f.to.0 - f.from.0 + 1, finding: None });
             (f.from.0, f.to.0, f.committed)
         };
         files.iter().map(check).collect()
@@ -107,13 +110,13 @@ mod tests {
 
     #[test]
     fn data_without_records_is_not_kept() {
-        assert!(save(&empty(), OLD, &[(Epoch(1), Lsn(2))], false).unwrap());
+        assert!(save(&empty(), OLD, &[EpochStartLsn { epoch: Epoch(1), lsn: Lsn(2) }], false).unwrap());
     }
 
     #[test]
     fn the_old_data_must_be_kept_if_the_histories_cannot_be_compared() {
         let store = old_primary();
-        assert!(!save(&store, NEW, &[(Epoch(9), Lsn(900))], false).unwrap());
+        assert!(!save(&store, NEW, &[EpochStartLsn { epoch: Epoch(9), lsn: Lsn(900) }], false).unwrap());
         assert_eq!(cut_tails(&*store.env().fs, store.dir()).unwrap(), []);
     }
 }

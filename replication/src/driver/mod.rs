@@ -52,13 +52,14 @@ use tokio_util::task::AbortOnDropHandle;
 
 pub use clocks::{ClockDifference, SenderInfo};
 pub use damaged::{give_up_disk, readable_promise};
+pub use early_ack::EpochFailover;
 pub use failover_causes::{EpochEnd, FailoverCause};
 #[cfg(any(test, feature = "sim"))]
 pub(crate) use promise_file::{decode_promise, promise_seeds};
 pub use replicas::PeerProgress;
 pub use requests::{HAND_OVER_PATIENCE, RequestError};
 pub use run::ExitReason;
-pub use staged_transfer::{install_transfer, kept_data};
+pub use staged_transfer::{KeptData, install_transfer, kept_data};
 pub use status::{ClusterView, RoleName, RoleView, SlowPhase};
 pub use table_source::{OfferError, TableSource, TableState};
 pub use transport::{

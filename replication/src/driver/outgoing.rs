@@ -11,7 +11,7 @@ use std::time::Duration;
 use mainstay_engine::store::{Identity, Store};
 use mainstay_engine::table::TableFile;
 use mainstay_engine::tree::{Checkpoint, CheckpointFiles, TableCopy};
-use mainstay_engine::{ClusterId, Epoch, Error, Lsn, Position};
+use mainstay_engine::{ClusterId, EpochStartLsn, Error, Position};
 use mainstay_tasks::{blocking, spawn_blocking};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::SendTimeoutError;
@@ -160,7 +160,7 @@ impl Driver {
 struct MadeCheckpoint {
     checkpoint: Checkpoint,
     /// The newest epochs of the log. The receiver finds with them which of its own records belong to this history.
-    epochs: Vec<(Epoch, Lsn)>,
+    epochs: Vec<EpochStartLsn>,
 }
 
 /// Makes a checkpoint in `dir`.

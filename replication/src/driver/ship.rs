@@ -11,7 +11,7 @@ use std::time::Duration;
 use mainstay_engine::log::Slot;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::{Closed, Watermark};
-use mainstay_engine::{Epoch, Error, Lsn, Position, Result};
+use mainstay_engine::{Epoch, EpochStartLsn, Error, Lsn, Position, Result};
 use mainstay_tasks::{block_in_place, blocking};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -53,7 +53,7 @@ struct StreamStart {
 
 struct StoreLog<'a> {
     store: &'a Store,
-    epochs: Vec<(Epoch, Lsn)>,
+    epochs: Vec<EpochStartLsn>,
 }
 
 impl LogFacts for StoreLog<'_> {
@@ -70,7 +70,7 @@ impl LogFacts for StoreLog<'_> {
             found => found,
         }
     }
-    fn epochs(&self) -> Vec<(Epoch, Lsn)> {
+    fn epochs(&self) -> Vec<EpochStartLsn> {
         self.epochs.clone()
     }
 }

@@ -5,7 +5,7 @@
 
 use mainstay_engine::log::{Log, Slot};
 use mainstay_engine::store::Store;
-use mainstay_engine::{Env, Epoch, Error, Lsn, Position, Result};
+use mainstay_engine::{Env, EpochStartLsn, Error, Lsn, Position, Result};
 
 use super::DriverSettings;
 use super::staged_transfer::INCOMING;
@@ -38,7 +38,7 @@ impl StagedLog {
     ///
     /// # Errors
     /// The records cannot be read or written. The old data must stay in use, and a later checkpoint will contain them.
-    pub(super) fn extend_from(&self, old: &Store, epochs: &[(Epoch, Lsn)]) -> Result<bool> {
+    pub(super) fn extend_from(&self, old: &Store, epochs: &[EpochStartLsn]) -> Result<bool> {
         let last = old.log().last().lsn;
         let Some(shared) = old.epochs().ok().and_then(|ours| shared_end(&ours, last, epochs)) else {
             // The histories cannot be compared, so any record of the old log may exist nowhere else.

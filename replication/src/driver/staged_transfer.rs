@@ -186,17 +186,26 @@ pub(super) fn discard(env: &Env, dir: &Path) -> Result<()> {
     clear(env, &dir.join(OLD))
 }
 
+/// Old data of this node that was kept when a transfer replaced it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeptData {
+    /// The directory with the data.
+    pub dir: PathBuf,
+    /// When it was replaced.
+    pub at: CommitTs,
+}
+
 /// Returns the directories with old data that was kept when a transfer replaced it, and when that was.
 ///
 /// # Errors
 /// The operating system's.
-pub fn kept_data(store: &Store) -> Result<Vec<(PathBuf, CommitTs)>> {
+pub fn kept_data(store: &Store) -> Result<Vec<KeptData>> {
     let dir = store.dir();
     let names = store.env().fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
     let mut kept = Vec::new();
     for name in names {
         if let Some(Ok(time)) = name.strip_prefix(REPLACED).map(str::parse) {
-            kept.push((dir.join(&name), CommitTs(time)));
+            kept.push(KeptData { dir: dir.join(&name), at: CommitTs(time) });
         }
     }
     Ok(kept)

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::limits::first_lsn_of_timeline;
+use mainstay_engine::log::LogEndWithBytes;
 use mainstay_engine::record::TimelineStart;
 use mainstay_engine::{Epoch, Error, Lsn, Result, TimelineId};
 use mainstay_tasks::{block_in_place, spawn_blocking};
@@ -161,7 +162,7 @@ impl Driver {
         let sync_age = disk.idle_sync_age(now);
         let sync_time = disk.sync_time(now);
         let Some(store) = self.store() else { return LocalFacts { now, sync_age, sync_time, ..LocalFacts::default() } };
-        let (last, log_bytes) = store.log().last_with_bytes();
+        let LogEndWithBytes { last, bytes: log_bytes } = store.log().last_with_bytes();
         let log_sync_age = inner.sync_wait.observe(store.durable().get(), last.lsn, now);
         LocalFacts {
             now,

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use mainstay_engine::{ClusterId, Epoch, Lsn, Position, TimelineId};
+use mainstay_engine::{ClusterId, Epoch, EpochStartLsn, Lsn, Position, TimelineId};
 use tokio::sync::mpsc;
 use tokio_util::bytes::Bytes;
 
@@ -139,7 +139,7 @@ pub enum CheckpointPart {
         /// Where the log continues.
         position: Position,
         /// LSNs of the newest `EpochStart` records of the primary's log, ascending, at most [`EPOCHS_MAX`].
-        epochs: Vec<(Epoch, Lsn)>,
+        epochs: Vec<EpochStartLsn>,
         /// The manifest's bytes.
         manifest: Vec<u8>,
     },

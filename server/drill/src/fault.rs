@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use mainstay_backup::repository::scratch::ArchiveSize;
 use mainstay_client::Client;
 
 use super::scratch::ScratchCluster;
@@ -70,13 +71,6 @@ fn log_objects(dir: &Path, out: &mut Vec<LogObject>) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// The number and the total size of the log objects in a repository.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ArchiveSize {
-    pub(super) objects: u64,
-    pub(super) bytes: u64,
 }
 
 pub(super) fn archive_size(bucket: &Path) -> ArchiveSize {

@@ -28,7 +28,7 @@ use mainstay_status::format::plural::{counted, counted_as};
 use serde_json::Value;
 
 use super::checker::{FoundKeys, FoundValue};
-use super::fault::{ArchiveSize, Sabotage, archive_size, lose_acked};
+use super::fault::{Sabotage, archive_size, lose_acked};
 use super::ledger::{Ledger, LedgerEntry};
 use super::measure::{Clock, first_write, longest_gap, rate, sustained};
 use super::report::{
@@ -158,10 +158,7 @@ pub(super) async fn run_once(
         Err(e) => return Err(e.context(format!("drill {} {mode} failed before the fault", scenario.as_str()))),
     };
     let archive_size = match &run.in_store {
-        Some(StoredRepository { store, name }) => {
-            let (objects, bytes) = store.prefix.log_size(name).await.unwrap_or_default();
-            ArchiveSize { objects, bytes }
-        }
+        Some(StoredRepository { store, name }) => store.prefix.log_size(name).await.unwrap_or_default(),
         None => archive_size(&run.scratch.bucket()),
     };
     run.evaluate(seed, &read_back, archive_size)

@@ -60,12 +60,10 @@ impl ScratchStore {
     pub async fn remove(&self) -> Option<String> {
         let url = self.prefix.url();
         match self.prefix.remove().await {
-            Ok((0, _)) => None,
-            Ok((left, None)) => {
-                Some(format!("{} under {url} could not be removed; delete them", counted(left, "object")))
-            }
-            Ok((left, Some(e))) => {
-                Some(format!("{} under {url} could not be removed; delete them: {e}", counted(left, "object")))
+            Ok(left) if left.objects == 0 => None,
+            Ok(left) => {
+                let why = left.refusal.map(|e| format!(": {e}")).unwrap_or_default();
+                Some(format!("{} under {url} could not be removed; delete them{why}", counted(left.objects, "object")))
             }
             Err(e) => Some(format!("{url} could not be removed; delete it if it exists: {e}")),
         }

@@ -254,8 +254,8 @@ async fn until_interrupted(
         "run the same command again to continue it"
     };
     match interruptible(&stop, Box::pin(open_and_restore(global, args, source, data, &stop))).await {
-        Some((done @ Ok(_), _) | (done, false)) => done,
-        Some((Err(_), true)) | None => {
+        Some(ended) if ended.result.is_ok() || !ended.is_interrupted => ended.result,
+        _ => {
             Err(Hint { what: "the restore was interrupted".to_owned(), next: next.to_owned(), exit: Exit::Interrupted }
                 .into())
         }

@@ -13,7 +13,7 @@ use mainstay_status::format::time;
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
-use super::signals::{exit, interruptible};
+use super::signals::{Ended, exit, interruptible};
 use super::spinner::Spinner;
 use crate::failure::usage;
 use crate::{GlobalArgs, connect, output};
@@ -90,7 +90,9 @@ pub(crate) async fn run(global: &GlobalArgs, args: BenchArgs) -> anyhow::Result<
         rounds.during(tokio::time::timeout(time, stop.cancelled())).await.ok();
         anyhow::Ok(rounds.finish().await)
     };
-    let Some((ended, is_interrupted)) = interruptible(&stop, work).await else { return Ok(Exit::Interrupted) };
+    let Some(Ended { result: ended, is_interrupted }) = interruptible(&stop, work).await else {
+        return Ok(Exit::Interrupted);
+    };
     drop(spinner);
     let LoadResult { measured, failed, unchecked } = ended?;
     let Judgment { verdict, reasons } = judge(failed, unchecked);

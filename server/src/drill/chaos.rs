@@ -16,7 +16,7 @@ use mainstay_status::format::{size, time};
 use tokio_util::sync::CancellationToken;
 
 use super::bench::{PREFIX, measured_text, start_load, verdict_text};
-use super::signals::{exit, interruptible};
+use super::signals::{Ended, exit, interruptible};
 use super::spinner::Spinner;
 use super::{DrillArgs, RTO_SECONDS};
 use crate::failure::usage;
@@ -95,7 +95,7 @@ pub(super) async fn run(global: &GlobalArgs, args: &DrillArgs) -> anyhow::Result
         chaos.inject_all(&mut rounds).await;
         anyhow::Ok(chaos.report(rounds.finish().await, &primary))
     };
-    let Some((report, is_interrupted)) = interruptible(&stop, work).await else {
+    let Some(Ended { result: report, is_interrupted }) = interruptible(&stop, work).await else {
         output::eprint("a node may still be down, and keys may be left; see `mainstay status`");
         return Ok(Exit::Interrupted);
     };

@@ -16,9 +16,16 @@ pub(super) async fn signaled(kind: SignalKind) {
     }
 }
 
+/// The end of work that a signal can interrupt.
+pub(crate) struct Ended<T> {
+    pub(crate) result: T,
+    /// Whether there was a signal.
+    pub(crate) is_interrupted: bool,
+}
+
 /// Runs `work`. A signal cancels `stop`, so that the work can end its fault and delete its keys. A second signal
-/// abandons the work, and `None` is returned. The flag says whether there was a signal.
-pub(crate) async fn interruptible<T>(stop: &CancellationToken, work: impl Future<Output = T>) -> Option<(T, bool)> {
+/// abandons the work, and `None` is returned.
+pub(crate) async fn interruptible<T>(stop: &CancellationToken, work: impl Future<Output = T>) -> Option<Ended<T>> {
     let heeds_hangup = system::heeds(SIGHUP);
     let any = || async {
         tokio::select! {
@@ -31,14 +38,14 @@ pub(crate) async fn interruptible<T>(stop: &CancellationToken, work: impl Future
     tokio::select! {
         biased;
         () = any() => {}
-        done = &mut work => return Some((done, false)),
+        done = &mut work => return Some(Ended { result: done, is_interrupted: false }),
     }
     output::eprint("stopping and cleaning up; press Ctrl-C again to quit at once");
     stop.cancel();
     tokio::select! {
         biased;
         () = any() => None,
-        done = work => Some((done, true)),
+        done = work => Some(Ended { result: done, is_interrupted: true }),
     }
 }
 

@@ -139,8 +139,8 @@ fn summary(format: OutputFormat, fs: &Arc<dyn Fs>, at: &PathKind) -> anyhow::Res
     let next = |n: usize| files.get(n + 1).and_then(LogFile::header).map(|h| h.base);
     let summary = Summary {
         path: path.display().to_string(),
-        durable_lsn: evidence.map(|(durable, _)| durable.0),
-        committed_lsn: evidence.map(|(_, committed)| committed.0),
+        durable_lsn: evidence.map(|known| known.durable.0),
+        committed_lsn: evidence.map(|known| known.committed.0),
         segments: files.iter().enumerate().map(|(n, f)| segment(f, next(n))).collect(),
         cut_tails: tails.iter().map(Tail::from).collect(),
     };
@@ -377,18 +377,19 @@ fn verify(format: OutputFormat, fs: &Arc<dyn Fs>, at: &PathKind) -> anyhow::Resu
         PathKind::Directory(dir) => (dir, inspect::check_log_in_directory(fs, dir)?),
         PathKind::File(path) => match CutTailFile::read(&**fs, path)? {
             Some(tail) => {
-                let (records, finding) = tail.check(&**fs)?;
+                let inspect::TailCheck { records, finding } = tail.check(&**fs)?;
                 let check = LogCheck { findings: finding.into_iter().collect(), ..LogCheck::default() };
-                (path, LogCheck { tails: vec![(tail, records)], ..check })
+                (path, LogCheck { tails: vec![inspect::CheckedTail { file: tail, records }], ..check })
             }
             None => (path, inspect::check_segment(&**fs, path)?),
         },
     };
-    let bytes = check.segments.iter().map(|s| s.file.bytes).chain(check.tails.iter().map(|(t, _)| t.bytes)).sum();
+    let bytes = check.segments.iter().map(|s| s.file.bytes).chain(check.tails.iter().map(|t| t.file.bytes)).sum();
     let end = check.end();
     let checked = VerifySummary {
         segments: check.segments.len(),
-        records: check.records() + if check.segments.is_empty() { check.tails.iter().map(|t| t.1).sum() } else { 0 },
+        records: check.records()
+            + if check.segments.is_empty() { check.tails.iter().map(|t| t.records).sum() } else { 0 },
         bytes,
         first_lsn: check.segments.iter().find_map(|s| s.file.header()).map(|h| h.base.lsn.next().0),
         last_lsn: end.map(|p| p.lsn.0),

@@ -9,7 +9,7 @@ use clap::Args;
 use mainstay_engine::fs::Fs;
 use mainstay_engine::inspect::{self, ManifestEdit, ManifestView, PlacedTable};
 use mainstay_engine::store::Identity;
-use mainstay_engine::{CommitTs, Epoch, Lsn, Position};
+use mainstay_engine::{EpochStart, Position};
 use mainstay_node::codes::Exit;
 use mainstay_status::format::json::json_line;
 use mainstay_status::format::plural::counted;
@@ -95,7 +95,7 @@ impl From<Position> for PositionOutput {
     }
 }
 
-fn at((epoch, lsn, ts): (Epoch, Lsn, CommitTs)) -> PositionOutput {
+fn at(EpochStart { epoch, lsn, ts }: EpochStart) -> PositionOutput {
     PositionOutput { epoch: epoch.0, lsn: lsn.0, commit_ts_us: ts.0, commit_time: time::utc(ts.0), chain: None }
 }
 
@@ -160,8 +160,8 @@ fn state(format: OutputFormat, v: &ManifestView, identity: Option<Identity>) -> 
         bytes: v.bytes,
         edits: v.edits,
         flushed: s.flushed.into(),
-        history_floor_lsn: s.floor.0.0,
-        history_floor_time: time::utc(s.floor.1.0),
+        history_floor_lsn: s.floor.lsn.0,
+        history_floor_time: time::utc(s.floor.ts.0),
         epochs: s.epochs.iter().copied().map(at).collect(),
         timeline_start: s.timeline.map(|t| Timeline {
             timeline: t.timeline.to_string(),
@@ -220,7 +220,7 @@ fn edit(out: &mut impl Write, format: OutputFormat, e: &ManifestEdit) -> anyhow:
         flushed: e.flushed.map(PositionOutput::from),
         epochs: e.epochs.iter().copied().map(at).collect(),
         timeline: e.timeline.map(|t| t.timeline.to_string()),
-        history_floor_lsn: e.floor.map(|(lsn, _)| lsn.0),
+        history_floor_lsn: e.floor.map(|floor| floor.lsn.0),
     };
     if format == OutputFormat::Json {
         return json_line(out, &edit);

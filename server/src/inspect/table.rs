@@ -8,7 +8,7 @@ use std::sync::Arc;
 use clap::Args;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::fs::Fs;
-use mainstay_engine::inspect::{self, EntryView, Finding, SpacedKey, TableOrigin, TableView, TablesCheck};
+use mainstay_engine::inspect::{self, EntryView, SpacedKey, TableOrigin, TableView, TablesCheck};
 use mainstay_engine::table::table_name;
 use mainstay_engine::value::Value;
 use mainstay_engine::{KeyRange, Lsn};
@@ -136,10 +136,11 @@ fn list(format: OutputFormat, fs: &Arc<dyn Fs>, dir: &Path) -> anyhow::Result<Ex
                 let p = view.properties();
                 row.deletes = p.deletes;
                 row.range_deletes = p.range_deletes;
-                row.min_lsn = p.lsns.0.0;
-                row.max_lsn = p.lsns.1.0;
+                row.min_lsn = p.lsns.first.0;
+                row.max_lsn = p.lsns.last.0;
                 row.origin = Some(origin(p.origin));
-                (row.min_key, row.max_key) = p.keys.map(|(low, high)| (key_text(&low), key_text(&high))).unzip();
+                row.min_key = p.keys.as_ref().map(|keys| key_text(&keys.first));
+                row.max_key = p.keys.as_ref().map(|keys| key_text(&keys.last));
             }
             Err(e) => row.damage = Some(e.to_string()),
         }
@@ -203,7 +204,8 @@ struct RangeLine {
 
 fn properties(format: OutputFormat, path: &Path, view: &TableView) -> anyhow::Result<Exit> {
     let p = view.properties();
-    let (min_key, max_key) = p.keys.as_ref().map(|(low, high)| (key_text(low), key_text(high))).unzip();
+    let min_key = p.keys.as_ref().map(|keys| key_text(&keys.first));
+    let max_key = p.keys.as_ref().map(|keys| key_text(&keys.last));
     let all = Properties {
         file: path.display().to_string(),
         id: format!("{:032x}", p.id),
@@ -216,8 +218,8 @@ fn properties(format: OutputFormat, path: &Path, view: &TableView) -> anyhow::Re
         range_deletes: p.range_deletes,
         data_blocks: p.data_blocks,
         raw_bytes: p.raw_bytes,
-        min_lsn: p.lsns.0.0,
-        max_lsn: p.lsns.1.0,
+        min_lsn: p.lsns.first.0,
+        max_lsn: p.lsns.last.0,
         newest_us: p.newest.0,
         newest_time: time::utc(p.newest.0),
         min_key,
@@ -336,7 +338,7 @@ fn entries(format: OutputFormat, view: &TableView, args: &TableArgs) -> anyhow::
     }
     let bounded = args.keyspace.is_some() || keys != KeyRange::all();
     let space = Keyspace(args.keyspace.unwrap_or(Keyspace::USER.0));
-    let mut entries = view.entries(bounded.then_some((space, keys.start..keys.end.encoded())));
+    let mut entries = if bounded { view.entries_in(space, keys) } else { view.entries() };
     let mut out = output::stdout();
     let mut remaining = args.limit.unwrap_or(u64::MAX);
     while remaining > 0 {
@@ -386,7 +388,7 @@ fn verify(format: OutputFormat, fs: &Arc<dyn Fs>, at: &PathKind) -> anyhow::Resu
     let (path, check): (&Path, TablesCheck) = match at {
         PathKind::Directory(dir) => (dir, inspect::check_tables(fs, dir)?),
         PathKind::File(path) => {
-            let (bytes, findings): (u64, Vec<Finding>) = inspect::check_table(fs, path, None)?;
+            let inspect::CheckedTable { bytes, findings } = inspect::check_table(fs, path, None)?;
             (path, TablesCheck { tables: 1, bytes, findings, ..TablesCheck::default() })
         }
     };

@@ -457,7 +457,7 @@ async fn repository(
         Ok(Err(e)) => {
             let remedy = e.remedy();
             let e = anyhow::Error::new(e);
-            let fix = remedy.map(str::to_owned).or(classify(&e).1);
+            let fix = remedy.map(str::to_owned).or(classify(&e).next);
             let fix = fix.unwrap_or_else(|| "correct the URL or the permissions".to_owned());
             Finding::problem(check, format!("{e:#}").trim_end_matches(&format!("; {fix}")), fix)
         }

@@ -13,7 +13,7 @@ use mainstay_engine::fs::os::OsFs;
 use mainstay_engine::fs::{File, Fs, LockGuard, OpenMode};
 use mainstay_engine::inspect::{self, Finding, SpacedKey, TableView};
 use mainstay_engine::store::{ClosedStore, Identity};
-use mainstay_engine::table::{TableFile, parse_table_name};
+use mainstay_engine::table::{Span, TableFile, parse_table_name};
 use mainstay_engine::{Env, Error};
 use mainstay_node::codes::Exit;
 use mainstay_node::directory;
@@ -108,7 +108,7 @@ fn find_damage(fs: &Arc<dyn Fs>, dir: &Path) -> Result<Vec<Finding>, Error> {
     let mut findings = inspect::check_tables(fs, dir)?.findings;
     let log = inspect::check_log_in_directory(fs, dir)?;
     // The node does not need its files of lost writes, so their damage is no reason to replace its data.
-    let is_of_lost_writes = |finding: &Finding| log.tails.iter().any(|(tail, _)| tail.path == finding.path);
+    let is_of_lost_writes = |finding: &Finding| log.tails.iter().any(|tail| tail.file.path == finding.path);
     findings.extend(log.findings.iter().filter(|finding| !is_of_lost_writes(finding)).cloned());
     Ok(findings)
 }
@@ -121,9 +121,10 @@ fn file_of(finding: &Finding, files: &[TableFile]) -> Option<TableFile> {
 fn row(fs: &Arc<dyn Fs>, file: &TableFile, finding: &Finding) -> DamagedTableRow {
     // The table's own properties, if they are readable.
     let properties = TableView::open(fs, &finding.path).ok().map(|t| t.properties());
-    let (first, last) = properties.as_ref().map_or_else(Default::default, |p| p.lsns);
+    let Span { first, last } = properties.as_ref().map_or_else(Default::default, |p| p.lsns);
     let spaced = |k: &SpacedKey| key(&[&[k.keyspace.0][..], &k.key].concat());
-    let keys = properties.and_then(|p| p.keys).map(|(a, b)| TableKeys { first: spaced(&a), last: spaced(&b) });
+    let keys =
+        properties.and_then(|p| p.keys).map(|keys| TableKeys { first: spaced(&keys.first), last: spaced(&keys.last) });
     DamagedTableRow {
         id: format!("{:032x}", file.id),
         file: finding.path.display().to_string(),

@@ -698,6 +698,15 @@ impl ReplicaFacts {
 /// The value of `needed_log_bytes_max` in a status if nothing limits the log that waits for the archive.
 const UNLIMITED_LOG_BYTES: u64 = u64::MAX;
 
+/// The commit timestamps between which a restore is possible, as far as they are known.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RestorableWindow {
+    /// The oldest moment.
+    pub oldest_us: Option<u64>,
+    /// The newest moment.
+    pub newest_us: Option<u64>,
+}
+
 impl ArchiveFacts {
     fn new(a: &v1::ArchiveStatus, archived_lsn: u64) -> Self {
         let repository = RepositoryFacts {
@@ -759,16 +768,16 @@ impl ArchiveFacts {
         if let NewestBaseBackup::At(us) = self.base { Some(us) } else { None }
     }
 
-    /// The commit timestamps of the oldest and the newest moment that can be restored, as far as they are known.
-    pub fn window_us(&self) -> (Option<u64>, Option<u64>) {
+    /// The moments that can be restored.
+    pub fn window(&self) -> RestorableWindow {
         let Some(base_us) = self.base_us().filter(|_| !self.repository.is_gone && !self.is_diverged) else {
-            return (None, None);
+            return RestorableWindow::default();
         };
-        let newest = match &self.repository.damage {
+        let newest_us = match &self.repository.damage {
             Some(damage) => damage.restorable.map(|record| record.ts_us),
             None => self.archived_us.max(Some(base_us)),
         };
-        (self.oldest_us, newest)
+        RestorableWindow { oldest_us: self.oldest_us, newest_us }
     }
 
     /// Each repository, with its name in messages.

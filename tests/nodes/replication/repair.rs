@@ -75,7 +75,7 @@ fn damage_table(data: &Path) -> DamagedTable {
     assert!(blocks.len() >= 3, "{} blocks", blocks.len());
     let middle = blocks.len() / 2;
     let skip: u64 = blocks[..middle].iter().map(|b| b.entries).sum();
-    let mut entries = view.entries(None);
+    let mut entries = view.entries();
     let mut inside = None;
     let mut outside = None;
     for _ in 0..=skip {

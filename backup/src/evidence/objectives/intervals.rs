@@ -109,11 +109,11 @@ pub fn flatten(all: impl IntoIterator<Item = Interval>) -> Vec<Interval> {
 
 /// Returns the parts of a period that `sorted` does not cover.
 #[must_use]
-pub fn gaps(sorted: &[Interval], mut from_us: u64, to_us: u64) -> Vec<(u64, u64)> {
+pub fn gaps(sorted: &[Interval], mut from_us: u64, to_us: u64) -> Vec<TimeSpan> {
     let mut gaps = Vec::new();
     for (start_us, end_us) in sorted.iter().map(|interval| (interval.from_us, interval.to_us)).chain([(to_us, to_us)]) {
         if from_us < start_us.min(to_us) {
-            gaps.push((from_us, start_us.min(to_us)));
+            gaps.push(TimeSpan { from_us, to_us: start_us.min(to_us) });
         }
         from_us = from_us.max(end_us);
     }
@@ -138,7 +138,7 @@ mod tests {
                 let states = |all: &[Interval]| all.iter().filter_map(|i| Some(i.within(us, us + 1)?.state)).collect::<Vec<_>>();
                 let worst = states(&all).into_iter().max();
                 prop_assert_eq!(states(&flat), Vec::from_iter(worst));
-                let is_gap = holes.iter().any(|(from, to)| (*from..*to).contains(&us));
+                let is_gap = holes.iter().any(|hole| (hole.from_us..hole.to_us).contains(&us));
                 prop_assert_eq!(is_gap, worst.is_none() && (5..35).contains(&us));
             }
         }

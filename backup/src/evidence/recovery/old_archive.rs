@@ -29,7 +29,7 @@ impl Recovery {
             catalog => catalog?,
         };
         let access = repository.access().await?;
-        let (records, _) = repository.recoveries().await?;
+        let records = repository.recoveries().await?.records;
         let mut earlier = catalog.ordered_timelines();
         earlier.truncate(earlier.iter().position(|timeline| *timeline == self.timeline).unwrap_or(earlier.len()));
         let kept = history(&catalog, self.parent)?;

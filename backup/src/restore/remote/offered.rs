@@ -44,7 +44,7 @@ impl OfferedBase {
         Self { cluster, id: Ulid(id), point: NodeRestorePoint { repository, name: point_name(disk ^ id as u64) } }
     }
 
-    /// The restore point that [`OfferedBase::link`] creates. It may also exist after an error.
+    /// The restore point that [`OfferedBase::attach`] creates. It may also exist after an error.
     #[must_use]
     pub fn into_point(self) -> NodeRestorePoint {
         self.point
@@ -73,7 +73,7 @@ impl OfferedBase {
     ///
     /// # Errors
     /// Why this node cannot use the base backup.
-    pub async fn link(&self, env: &Env, dir: &Path, tables: &[TableFile]) -> StepResult<RemoteTables> {
+    pub async fn attach(&self, env: &Env, dir: &Path, tables: &[TableFile]) -> StepResult<RemoteTables> {
         let tables: Vec<_> = tables.iter().map(TableRef::from).collect();
         // Neither cancels the other, so that the pin is released.
         let (kept, entries) = tokio::join!(self.step(self.create_point()), self.ends(&tables));

@@ -60,7 +60,7 @@ impl Repository {
     /// # Errors
     /// An error of the store.
     pub async fn node_points(&self) -> Result<Vec<String>> {
-        let (listed, _) = self.access().await?.list(ListingScope::Points).await?;
+        let listed = self.access().await?.list_objects(ListingScope::Points).await?;
         let name = |name| if let ObjectName::Point(point) = name { Some(point.to_string()) } else { None };
         Ok(listed.iter().filter_map(|l| name(l.name)).filter(|name| name.starts_with(INSTANT_POINT)).collect())
     }

@@ -20,7 +20,7 @@ mod walk;
 pub(crate) use super::truncate::TruncationIntent;
 #[cfg(feature = "sim")]
 pub(super) use tails::parse_cut_tail_name;
-pub use tails::{CutTailFile, RecordFile, cut_tails};
+pub use tails::{CutTailFile, RecordFile, TailCheck, cut_tails};
 pub(crate) use tails::{IntentContent, read_cut_intent};
 pub use walk::Unfinished;
 pub(crate) use walk::{AfterEnd, DurableClaim, SegmentWalk, find_evidence, headerless_damage};

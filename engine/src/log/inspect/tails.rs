@@ -47,6 +47,15 @@ pub struct CutTailFile {
     pub bytes: u64,
 }
 
+/// The result of checking a file with a truncated tail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TailCheck {
+    /// Number of the records before the first damage.
+    pub records: u64,
+    /// The first damage.
+    pub finding: Option<Finding>,
+}
+
 impl CutTailFile {
     /// Reads the name and length of a file; `None` if it is not named like a file of truncated records.
     ///
@@ -64,7 +73,7 @@ impl CutTailFile {
     ///
     /// # Errors
     /// `Io`.
-    pub fn check(&self, fs: &dyn Fs) -> Result<(u64, Option<Finding>)> {
+    pub fn check(&self, fs: &dyn Fs) -> Result<TailCheck> {
         self.check_each(fs, |_| ())
     }
 
@@ -72,7 +81,7 @@ impl CutTailFile {
     ///
     /// # Errors
     /// `Io`.
-    pub fn check_each(&self, fs: &dyn Fs, mut see: impl FnMut(&Record<'_>)) -> Result<(u64, Option<Finding>)> {
+    pub fn check_each(&self, fs: &dyn Fs, mut see: impl FnMut(&Record<'_>)) -> Result<TailCheck> {
         let mut records = RecordFile::open(fs, &self.path)?;
         let mut count = 0;
         let mut first = None;
@@ -82,12 +91,17 @@ impl CutTailFile {
             let offset = records.offset();
             let wanted = last.map_or(self.from, |p| p.lsn.next());
             match records.next() {
-                Err(Error::Corruption { what, .. }) => return Ok((count, Some(damaged(offset, Some(wanted), what)))),
+                Err(Error::Corruption { what, .. }) => {
+                    return Ok(TailCheck { records: count, finding: Some(damaged(offset, Some(wanted), what)) });
+                }
                 Err(e) => return Err(e),
                 Ok(None) => break,
                 Ok(Some(r)) => {
                     if let Some(e) = last.and_then(|p| r.follows(&p).err()) {
-                        return Ok((count, Some(damaged(offset, Some(wanted), e.to_string()))));
+                        return Ok(TailCheck {
+                            records: count,
+                            finding: Some(damaged(offset, Some(wanted), e.to_string())),
+                        });
                     }
                     first.get_or_insert(r.header.lsn);
                     last = Some(r.position());
@@ -98,10 +112,10 @@ impl CutTailFile {
         }
         let said = (Some(self.from), Some((self.epoch, self.to)));
         if (first, last.map(|p| (p.epoch, p.lsn))) == said {
-            return Ok((count, None));
+            return Ok(TailCheck { records: count, finding: None });
         }
         let what = "the records do not match the file name".to_owned();
-        Ok((count, Some(damaged(records.offset(), last.map(|p| p.lsn), what))))
+        Ok(TailCheck { records: count, finding: Some(damaged(records.offset(), last.map(|p| p.lsn), what)) })
     }
 }
 

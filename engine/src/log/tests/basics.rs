@@ -16,7 +16,7 @@ fn synced_records_are_there_after_reopening() {
     drop(log);
     let (log, r) = open(&env, dir.path()).unwrap();
     assert_eq!((r.end, r.records, r.torn, r.created), (last, 300, None, false));
-    assert!(log.disk_usage().1 > 3);
+    assert!(log.disk_usage().segments > 3);
     all.extend(fill(&log, 50));
     assert_eq!(log.durable().get(), Lsn(300));
     log.close().unwrap();
@@ -266,7 +266,7 @@ fn slots_retain_log_until_they_lag_too_far() {
     log.sync_to(Lsn(1100)).unwrap();
     log.release(Lsn(1100)).unwrap();
     assert!(slot.lost() && log.oldest() > Lsn(91));
-    assert!(log.disk_usage().1 <= 2);
+    assert!(log.disk_usage().segments <= 2);
     drop(slot);
     assert!(log.slots().is_empty());
     let base = log.position_at(log.oldest()).unwrap().unwrap();

@@ -218,8 +218,8 @@ fn a_torn_first_record_of_a_new_segment_is_truncated() {
     let all = fill(&log, 60);
     log.close().unwrap();
     // Up to the first record of the next segment.
-    let segments = log.disk_usage().1;
-    while log.disk_usage().1 == segments {
+    let segments = log.disk_usage().segments;
+    while log.disk_usage().segments == segments {
         put(&log, &[9; 400]).unwrap();
     }
     let last = log.last().lsn;

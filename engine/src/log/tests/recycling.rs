@@ -123,7 +123,7 @@ fn in_steady_state_segments_are_only_reused() {
             warm = Some(log.stats());
             room = w.fs.allocated();
         }
-        assert!(w.names(".spare").len() <= 2 && log.disk_usage().1 <= 2, "{:?}", w.fs.files());
+        assert!(w.names(".spare").len() <= 2 && log.disk_usage().segments <= 2, "{:?}", w.fs.files());
     }
     let warm = warm.unwrap();
     let now = log.stats();
@@ -148,7 +148,7 @@ fn the_number_of_spare_segments_is_limited_and_they_can_be_deleted() {
     let mut w = World::new(4, 16 << 10);
     let (log, _) = w.open().unwrap();
     w.write(&log, 400, 300).unwrap();
-    assert!(log.disk_usage().1 > 6);
+    assert!(log.disk_usage().segments > 6);
     w.flush(&log).unwrap();
     w.write(&log, 40, 300).unwrap();
     w.flush(&log).unwrap();

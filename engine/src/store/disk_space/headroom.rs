@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::batch::Batch;
 use crate::error::{Error, Result, Shortage};
+use crate::log::LogEndWithBytes;
 use crate::lsn::Lsn;
 use crate::store::Store;
 
@@ -182,7 +183,7 @@ impl Store {
     fn unapplied_bytes(&self, step: u64) -> u64 {
         let mut marks = self.headroom.marks.lock().unwrap_or_else(PoisonError::into_inner);
         let applied = self.tree.applied().lsn;
-        let (last, bytes) = self.log.last_with_bytes();
+        let LogEndWithBytes { last, bytes } = self.log.last_with_bytes();
         // The log counts from zero after a truncation.
         if applied >= last.lsn || marks.back().is_some_and(|mark| mark.bytes > bytes) {
             marks.clear();

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use crate::EpochStart;
 use crate::batch::{Batch, CheckedOps, Op, check, raw_ops};
 use crate::codec::Malformed;
 use crate::lsn::Lsn;
 use crate::record::{Kind, Record, TimelineStart};
 use crate::table::{RangeDelete, internal_key, internal_range};
-use crate::tree::manifest::{EpochStart, TimelineEvent};
+use crate::tree::manifest::TimelineEvent;
 
 use super::arena::OVERHEAD;
 

@@ -24,7 +24,7 @@ pub(super) fn check(view: &View, model: &Model, what: &str) {
         assert!(of_key.last().is_none_or(|newer| newer.lsn > change.lsn), "{what}: not from new to old");
         of_key.push(change);
     }
-    let (floor, _) = view.history_floor();
+    let floor = view.history_floor().lsn;
     let mut times = BTreeMap::new();
     for (key, versions) in &model.versions {
         let visible = versions.iter().filter(|(lsn, _)| *lsn <= view.lsn());

@@ -148,7 +148,7 @@ fn the_last_node_continues_when_the_operator_declares_the_others_destroyed() {
         w.settle().await;
         // What the third node still had is kept, because it could be the only copy.
         let kept = kept_data(w.driver(3).unwrap().store().unwrap()).unwrap();
-        assert!(w.fs(3).exists(&kept[0].0.join("log")).unwrap());
+        assert!(w.fs(3).exists(&kept[0].dir.join("log")).unwrap());
     });
 }
 

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use super::{ReadBackData, ScenarioRun, bounded_loss};
 use crate::Scenario;
 use crate::checker::{CheckResult, ExpectedState, FoundKeys, compare_except, has_lost_all, measure_loss};
-use crate::fault::ArchiveSize;
 use crate::ledger::{self, LedgerContents, Reply};
 use crate::measure::{SampleKind, latency, outage_s, series};
 use crate::report::{Dataset, LedgerReport, LoadReport, RecoveryTimes, RunReport, steps};
 use crate::verdict::{AllowedLoss, Judgment, Objectives, RunMeasurements, Verdict, evaluate};
+use mainstay_backup::repository::scratch::ArchiveSize;
 
 /// The ledger of a run, its comparison with the data, and the measurements that follow from both.
 struct RunEvidence {

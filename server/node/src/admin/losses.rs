@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_engine::store::Store;
-use mainstay_engine::{Epoch, Lsn};
+use mainstay_engine::{Epoch, EpochStartLsn, Lsn};
 use mainstay_proto::typed::Role;
 use mainstay_proto::v1;
 use mainstay_replication::core::{LogEnd, UnplannedFailover};
@@ -87,13 +87,13 @@ impl LossRecord {
 
     /// Counts the records that the former primary has beyond the history with these epochs. `fillers` are empty
     /// records, which do not count.
-    fn measure(&mut self, end: LogEnd, fillers: &[Range<Lsn>], epochs: &[(Epoch, Lsn)]) {
+    fn measure(&mut self, end: LogEnd, fillers: &[Range<Lsn>], epochs: &[EpochStartLsn]) {
         // Records that it no longer has were not counted, and prove nothing [I16].
         self.is_set_back = end.lsn.0 < self.durable;
-        let next = epochs.iter().find(|(epoch, _)| *epoch > end.epoch).filter(|_| !self.is_set_back);
-        self.records = next.map(|(_, start)| {
-            let lost_fillers = fillers.iter().map(|run| run.end.0.saturating_sub(run.start.max(*start).0));
-            lost_fillers.fold(end.lsn.0.saturating_sub(start.prev().0), u64::saturating_sub)
+        let next = epochs.iter().find(|start| start.epoch > end.epoch).filter(|_| !self.is_set_back);
+        self.records = next.map(|start| {
+            let lost_fillers = fillers.iter().map(|run| run.end.0.saturating_sub(run.start.max(start.lsn).0));
+            lost_fillers.fold(end.lsn.0.saturating_sub(start.lsn.prev().0), u64::saturating_sub)
         });
     }
 }
@@ -128,8 +128,8 @@ impl FailoverLosses {
             };
             let own = driver
                 .failover()
-                .filter(|(began, _)| *began == epoch)
-                .map(|(_, f)| LossRecord::new(host, driver, epoch, f));
+                .filter(|last| last.epoch == epoch)
+                .map(|last| LossRecord::new(host, driver, epoch, last.failover));
             own.iter().for_each(|loss| host.events.emit(Kind::FailedOverWithLoss, failover_loss_text(&loss.message())));
             *self.0.lock() = Vec::from_iter(own);
             tokio::select! {
@@ -191,11 +191,15 @@ impl FailoverLosses {
 mod tests {
     use super::*;
 
+    fn start(epoch: u64, lsn: u64) -> EpochStartLsn {
+        EpochStartLsn { epoch: Epoch(epoch), lsn: Lsn(lsn) }
+    }
+
     #[test]
     fn a_former_primary_that_has_less_than_it_had_proves_nothing() {
         let measured = |last| {
             let mut loss = LossRecord { epoch: 2, durable: 18, ..LossRecord::default() };
-            loss.measure(LogEnd { epoch: Epoch(1), lsn: Lsn(last) }, &[], &[(Epoch(1), Lsn(1)), (Epoch(2), Lsn(21))]);
+            loss.measure(LogEnd { epoch: Epoch(1), lsn: Lsn(last) }, &[], &[start(1, 1), start(2, 21)]);
             (loss.records, loss.is_set_back)
         };
         assert_eq!(measured(25), (Some(5), false));
@@ -209,7 +213,7 @@ mod tests {
         let lost = |last, next| {
             let mut loss = LossRecord::default();
             let end = LogEnd { epoch: Epoch(2), lsn: Lsn(last) };
-            loss.measure(end, &[Lsn(21)..Lsn(10_022)], &[(Epoch(1), Lsn(1)), (Epoch(3), Lsn(next))]);
+            loss.measure(end, &[Lsn(21)..Lsn(10_022)], &[start(1, 1), start(3, next)]);
             loss.records.unwrap()
         };
         assert_eq!([lost(10_021, 21), lost(10_021, 500), lost(10_021, 18), lost(10_023, 21)], [0, 0, 3, 2]);

@@ -8,7 +8,7 @@ use mainstay_engine::error::without_advice;
 use mainstay_engine::inspect::{CutTailFile, RecordFile, cut_tails};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Lsn};
-use mainstay_replication::driver::kept_data;
+use mainstay_replication::driver::{KeptData, kept_data};
 use mainstay_tasks::{block_in_place, blocking};
 use tokio::sync::mpsc;
 
@@ -26,6 +26,8 @@ pub struct LostWritesFile {
     pub to: Lsn,
     /// Number of records that write or delete keys.
     pub writes: u64,
+    /// Commit timestamp of the first record that writes or deletes keys.
+    pub first_ts: CommitTs,
     /// Commit timestamp of the last record.
     pub ts: CommitTs,
     /// Whether the records may have been acknowledged as committed.
@@ -49,18 +51,27 @@ impl Node {
                 .await?;
         let (tx, rx) = mpsc::channel(1);
         mainstay_tasks::spawn(async move {
-            for (path, ts) in kept {
+            for KeptData { dir: path, at: ts } in kept {
                 let from = Lsn::ZERO;
                 let to = Lsn::ZERO;
-                let lost =
-                    LostWritesFile { path, from, to, writes: 0, ts, committed: true, damage: None, whole_data: true };
+                let lost = LostWritesFile {
+                    path,
+                    from,
+                    to,
+                    writes: 0,
+                    first_ts: ts,
+                    ts,
+                    committed: true,
+                    damage: None,
+                    whole_data: true,
+                };
                 if tx.send(Ok(lost)).await.is_err() {
                     return;
                 }
             }
             for file in files {
                 let store = Arc::clone(&store);
-                let lost = blocking(move || Ok(summarize(&store, file).map(|(lost, _)| lost))).await.transpose();
+                let lost = blocking(move || Ok(summarize(&store, file))).await.transpose();
                 if let Some(lost) = lost
                     && tx.send(lost).await.is_err()
                 {
@@ -73,7 +84,7 @@ impl Node {
 
     /// Describes the file at this path, and returns the commit timestamp of its first write. Returns `None` if it contains no
     /// write, or cannot be found.
-    pub async fn lost_file(&self, path: PathBuf) -> Option<(LostWritesFile, CommitTs)> {
+    pub async fn lost_file(&self, path: PathBuf) -> Option<LostWritesFile> {
         let store = Arc::clone(self.driver.require_store().ok()?);
         let read = blocking(move || {
             let file = cut_tails(&*store.env().fs, store.dir())?.into_iter().find(|f| f.path == path);
@@ -126,7 +137,7 @@ impl Node {
 
 /// Reads and checks a whole file. Returns `None` if it contains no write. It may contain only the first record of an
 /// epoch that never started. Also returns the commit timestamp of the first write.
-fn summarize(store: &Store, file: CutTailFile) -> Option<(LostWritesFile, CommitTs)> {
+fn summarize(store: &Store, file: CutTailFile) -> Option<LostWritesFile> {
     let mut first = CommitTs(0);
     let mut writes = 0;
     let mut ts = CommitTs(0);
@@ -138,10 +149,20 @@ fn summarize(store: &Store, file: CutTailFile) -> Option<(LostWritesFile, Commit
         writes += u64::from(!RecordChange::decode(record).is_ok_and(|change| change.operations.is_empty()));
     });
     let damage = match checked {
-        Ok((_, finding)) => finding.map(|f| without_advice(&f.what).to_owned()),
+        Ok(check) => check.finding.map(|f| without_advice(&f.what).to_owned()),
         Err(e) => Some(e.to_string()),
     };
     let CutTailFile { path, from, to, committed, .. } = file;
     let is_empty = writes == 0 && damage.is_none();
-    (!is_empty).then_some((LostWritesFile { path, from, to, writes, ts, committed, damage, whole_data: false }, first))
+    (!is_empty).then_some(LostWritesFile {
+        path,
+        from,
+        to,
+        writes,
+        first_ts: first,
+        ts,
+        committed,
+        damage,
+        whole_data: false,
+    })
 }

@@ -33,7 +33,7 @@ use mainstay_tasks::spawn_blocking;
 use tokio::sync::mpsc;
 
 use crate::access::suspended_users;
-use crate::archive::{Archive, ModeChoice, leave_record, promotion};
+use crate::archive::{Archive, ModeChoice, Promoted, leave_record, promotion};
 use crate::config::Config;
 use crate::events::{EventDetails, Kind};
 use crate::host::Host;
@@ -288,7 +288,8 @@ impl Node {
         let failed_at = (failed_at_us > 0).then(|| FailureTime::new(failed_at_us, failed_at_precision_us));
         match self.archive.standby() {
             Some(standby) => {
-                let (epoch, mut notes) = standby.promote(&self.driver, exercise, failed_at).await?;
+                let Promoted { epoch, warnings: mut notes } =
+                    standby.promote(&self.driver, exercise, failed_at).await?;
                 if !exercise {
                     notes.extend(self.archive.settings.lacking(standby.old_settings()));
                 }
@@ -314,7 +315,8 @@ impl Node {
                 }
                 self.archive.ownership.expect_promotion(store.map(|s| s.identity().timeline).unwrap_or_default());
                 let repositories = [self.archive.settings.repository(), self.archive.settings.copy()];
-                let (used, warnings) = promotion::used_lsn(repositories.into_iter().flatten().collect()).await;
+                let promotion::UsedLsn { highest: used, warnings } =
+                    promotion::used_lsn(repositories.into_iter().flatten().collect()).await;
                 let forced = self.cluster.force(force, used).await;
                 let may_be_lossy =
                     forced.as_ref().map_or_else(|f| f.class == RetryClass::Indeterminate, |done| done.lossy);

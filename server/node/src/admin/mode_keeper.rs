@@ -19,7 +19,7 @@ use super::cluster::failure;
 use super::report::SafetySettings;
 use crate::archive::{IntendedMode, ModeChoice, ModeState};
 use crate::service::system_keys::{commit_json, write_json};
-use crate::service::{Failure, RoleChecks};
+use crate::service::{Failure, Leadership, RoleChecks};
 
 /// Time between two comparisons of the intended mode with the present one.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -144,7 +144,7 @@ impl ClusterAdmin {
         note(&mut chosen, &rule);
         // Only the record tells the next primary not to return to what the operator has just replaced.
         if (chosen.state, &chosen.old_zones) != (before.state, &before.old_zones) {
-            let (store, epoch, _) = self.driver.require_primary()?;
+            let Leadership { store, epoch, .. } = self.driver.require_primary()?;
             commit_json(&self.driver, store, epoch, IntendedMode::KEY, &chosen).await?;
         }
         *self.mode.intended.lock() = Some(chosen);

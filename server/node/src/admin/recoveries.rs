@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mainstay_backup::evidence::recovery::{Recovery, RecoveryMethod};
+use mainstay_backup::supervisor::LeftBehindNotice;
 use mainstay_backup::supervisor::of_store::begun_recovery;
 use mainstay_backup::timers::scaled;
 use mainstay_engine::store::Store;
@@ -38,7 +39,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// How long the first event waits for the number of lost writes.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The old archive is read again after this fraction of the time since the recovery, up to `RECOUNT_PAUSE_MAX`.
-const RECOUNT_PART: u64 = 10;
+const RECOUNT_DIVISOR: u64 = 10;
 const RECOUNT_PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// Time between two requests to the other members for their lost writes.
 const ASK_INTERVAL: Duration = Duration::from_secs(60);
@@ -211,8 +212,8 @@ impl Node {
                 first_lsn: store.tree().first_lsn_after(left.kept_lsn),
                 serving_us,
                 notes_ready: true,
-                rpo_objective_ms: left.rpo_objective_ms.or(Some(own.0).filter(|ms| *ms > 0)),
-                rto_objective_ms: left.rto_objective_ms.or(Some(own.1).filter(|ms| *ms > 0)),
+                rpo_objective_ms: left.rpo_objective_ms.or(Some(own.rpo_ms).filter(|ms| *ms > 0)),
+                rto_objective_ms: left.rto_objective_ms.or(Some(own.rto_ms).filter(|ms| *ms > 0)),
                 ..left
             });
         }
@@ -277,7 +278,7 @@ impl Node {
             let age_us =
                 self.recoveries.all().last().map_or(0, |last| self.host.now_us().saturating_sub(last.serving_us));
             let is_quiet = self.archive.ownership.other_cluster().is_empty();
-            let mut left = scaled(Duration::from_micros(age_us / RECOUNT_PART).min(RECOUNT_PAUSE_MAX));
+            let mut left = scaled(Duration::from_micros(age_us / RECOUNT_DIVISOR).min(RECOUNT_PAUSE_MAX));
             loop {
                 sleep(scaled(RETRY_PAUSE)).await;
                 left = left.saturating_sub(scaled(RETRY_PAUSE));
@@ -329,7 +330,7 @@ impl Node {
                 None => sleep(INTERVAL).await,
             }
         };
-        for (timeline, text) in found {
+        for LeftBehindNotice { successor: timeline, text } in found {
             if let Some(recovery) =
                 self.recoveries.all().into_iter().find(|r| r.timeline == timeline && r.left_behind.is_none())
             {

@@ -11,7 +11,7 @@ use mainstay_tasks::blocking;
 
 use super::Node;
 use crate::events::Kind;
-use crate::service::{Failure, ReadOptions, RoleChecks, count_expiring};
+use crate::service::{Failure, Leadership, ReadOptions, RoleChecks, count_expiring};
 
 /// Maximum number of expiring keys that are counted.
 const COUNT_MAX: usize = 1_000_000;
@@ -29,7 +29,7 @@ impl Node {
     pub async fn correct_time(&self, dry_run: bool) -> Result<v1::CorrectTimeResponse, Failure> {
         // A primary that was cut off knows only its own clock.
         self.service.system_view(ReadOptions::default()).await?;
-        let (store, epoch, _) = self.driver.require_primary()?;
+        let Leadership { store, epoch, .. } = self.driver.require_primary()?;
         let read = Arc::clone(store);
         let offset_ms = status(&self.driver).ok_or_else(Failure::epoch_ended)?.offset_ms;
         let skipped = Duration::from_millis(offset_ms.min(0).unsigned_abs());

@@ -47,7 +47,7 @@ pub struct CopyStatus {
     /// Whether the copy existed, and has disappeared.
     pub is_gone: bool,
     /// The last range of records that the copy has missed.
-    pub gap: Option<(Lsn, Lsn)>,
+    pub gap: Option<LsnRange>,
     /// What the audits of the copy have found.
     pub audit_status: AuditStatus,
     /// The last test restore from the copy.
@@ -165,7 +165,7 @@ impl CopyState {
         let error = reported.map(|error| error.text);
         let test_result = self.test_result.lock().clone();
         let end = self.progress.end(self.writer.timeline);
-        let gap = self.gap().map(|gap| (gap.first, gap.last));
+        let gap = self.gap();
         CopyStatus { url, end, error, is_gone, gap, audit_status: self.audits.status(), test_result }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use mainstay_backup::evidence::objectives::notes::FailoverDoubt;
 use mainstay_backup::upload::archive::Election;
-use mainstay_engine::inspect::cut_tails;
+use mainstay_engine::inspect::{TailCheck, cut_tails};
 use mainstay_engine::store::Store;
 use mainstay_engine::{CommitTs, Epoch};
 use mainstay_proto::v1;
@@ -53,13 +53,13 @@ pub(super) fn doubt_about(
     }
     let predecessor = driver.predecessor().filter(|_| is_own);
     // An idle primary writes few records, but this node knows until when it had all of them.
-    let has_all = predecessor.is_some_and(|(_, durable)| durable <= kept.lsn);
+    let has_all = predecessor.is_some_and(|old| old.durable <= kept.lsn);
     let followed_us = driver.followed_until().filter(|_| has_all).map(|at| cluster_us(store, at));
     Some(FailoverDoubt {
         began_us: began.0,
         kept_us: kept.ts.0,
         oldest_us: followed_us.unwrap_or(0).max(kept.ts.0),
-        awaited: predecessor.filter(|_| is_direct).map_or(voters, |(disk, _)| vec![disk.0]),
+        awaited: predecessor.filter(|_| is_direct).map_or(voters, |old| vec![old.primary.disk.0]),
     })
 }
 
@@ -170,11 +170,11 @@ fn lost_tails(
 ) -> mainstay_engine::Result<v1::LostTails> {
     let fs = &*store.env().fs;
     // A node that has kept all its old data aside could not tell which of its records were lost.
-    let after_us = kept_data(store)?.into_iter().map(|(_, ts)| ts.0).max().unwrap_or(0);
+    let after_us = kept_data(store)?.into_iter().map(|kept| kept.at.0).max().unwrap_or(0);
     let mut answer = v1::LostTails { disk: disk.0, after_us, until_us: until.0, oldest_writes_us: Vec::new() };
     for tail in cut_tails(fs, store.dir())? {
         let mut oldest_us = None;
-        let (_, damage) = tail.check_each(fs, |record| {
+        let TailCheck { finding: damage, .. } = tail.check_each(fs, |record| {
             if oldest_us.is_none() && is_client_write(record) && acks.may_have_acknowledged(record.position()) {
                 oldest_us = Some(record.header.ts.0);
             }

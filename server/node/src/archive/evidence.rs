@@ -319,8 +319,8 @@ impl EvidenceCollector {
             loop {
                 acks.sample(store);
                 sleep(INTERVAL).await;
-                if let Some((from, to)) = acks.lost(store).filter(|lost| recorded.replace(*lost) != Some(*lost)) {
-                    self.add_exposure(store, from, to);
+                if let Some(lost) = acks.lost(store).filter(|lost| recorded.replace(*lost) != Some(*lost)) {
+                    self.add_exposure(store, lost.since, lost.until);
                 }
                 let this = Arc::clone(self);
                 let log = Arc::clone(store);
@@ -391,7 +391,7 @@ impl EvidenceCollector {
         }
         let began_us = store.time().0;
         let prove = || async {
-            let mut stored = repository.history(began_us, &repository.recoveries().await?.0).await?;
+            let mut stored = repository.history(began_us, &repository.recoveries().await?.records).await?;
             stored.history.extend(self.recorder().unsent(None, store.time().0));
             stored.history.doubts().into_iter().for_each(|doubt| self.doubts.add(doubt));
             // Before the first record, there may have been no repository at all.

@@ -1,6 +1,6 @@
 //! The mode that the operator has chosen, which the cluster may lack after a promotion or a restore.
 //!
-//! The configuration has no place for it, so it is stored in the data. `admin/minimum.rs` writes it, and brings the mode back. The
+//! The configuration has no place for it, so it is stored in the data. `admin/mode_keeper.rs` writes it, and brings the mode back. The
 //! stored settings carry it to the next restore.
 
 use std::fmt;

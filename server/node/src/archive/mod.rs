@@ -59,7 +59,7 @@ pub use ownership::Ownership;
 pub(crate) use ownership::{ANSWER_TIMEOUT, leave_record, unstored_record};
 pub use retention::RetainedLog;
 pub use settings::{BackupSettings, StoredSettings};
-pub use standby::Standby;
+pub use standby::{Promoted, Standby};
 pub use stop_notices::StopNotices;
 pub(crate) use work::run;
 
@@ -102,6 +102,15 @@ pub struct ArchiveParts {
     standby: OnceLock<Standby>,
 }
 
+/// The repository of a node, and how far the node has archived there.
+#[derive(Debug)]
+pub struct RepositoryStatus {
+    /// The URL of the repository.
+    pub url: String,
+    /// The state of the archiver.
+    pub archiver: ArchiveStatus,
+}
+
 impl Archive {
     /// Creates the archive for the repository in `config`, if there is one. Does not connect to it yet.
     ///
@@ -140,8 +149,8 @@ impl Archive {
 
     /// The repository's URL without credentials, and the archiver's status.
     #[must_use]
-    pub fn status(&self) -> Option<(String, ArchiveStatus)> {
-        Some((self.settings.repository()?.url().to_owned(), self.sessions.status()))
+    pub fn status(&self) -> Option<RepositoryStatus> {
+        Some(RepositoryStatus { url: self.settings.repository()?.url().to_owned(), archiver: self.sessions.status() })
     }
 
     /// The state of the copy. Only a node that archives knows more than its URL.

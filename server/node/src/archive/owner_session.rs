@@ -6,12 +6,12 @@
 use std::sync::Arc;
 
 use mainstay_backup::ArchiveStatus;
-use mainstay_backup::supervisor::{AuditStatus, Supervisor};
+use mainstay_backup::supervisor::{AuditStatus, LeftBehindNotice, Supervisor};
 use mainstay_backup::upkeep::due::BaseBackupState;
 use mainstay_backup::upload::archive::ArchiverState;
 use mainstay_engine::store::Store;
 use mainstay_engine::watermark::Watermark;
-use mainstay_engine::{CommitTs, Lsn, TimelineId};
+use mainstay_engine::{CommitTs, Lsn};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -130,7 +130,7 @@ impl OwnerSessions {
     }
 
     /// What the takeovers of the last day have left behind, by the timeline that lacks it. `None` unless this node archives.
-    pub(crate) fn left_behind(&self) -> Option<Vec<(TimelineId, String)>> {
+    pub(crate) fn left_behind(&self) -> Option<Vec<LeftBehindNotice>> {
         Some(self.current()?.supervisor.left_behind())
     }
 

@@ -49,8 +49,16 @@ pub(crate) async fn catch_up(settings: &BackupSettings, driver: &Arc<Driver>, st
     }
 }
 
-/// Returns the LSN that a new timeline must stay clear of, and a warning for each repository that does not say that in time \[I16\].
-pub(crate) async fn used_lsn(repositories: Vec<Repository>) -> (Lsn, Vec<String>) {
+/// What the repositories say about the LSNs that their timelines use.
+pub(crate) struct UsedLsn {
+    /// The highest LSN that any of them names.
+    pub(crate) highest: Lsn,
+    /// One for each repository that has not answered in time. Its LSNs are unknown, and not zero \[I16\].
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Returns the LSN that a new timeline must stay clear of.
+pub(crate) async fn used_lsn(repositories: Vec<Repository>) -> UsedLsn {
     let ask = |repository: Repository| async move {
         let why = match timeout(PROMOTION_TIMEOUT, repository.used_lsn()).await {
             Ok(Ok(lsn)) => return Ok(lsn),
@@ -64,5 +72,6 @@ pub(crate) async fn used_lsn(repositories: Vec<Repository>) -> (Lsn, Vec<String>
         ))
     };
     let answers = join_all(repositories.into_iter().map(ask)).await;
-    (answers.iter().flatten().copied().max().unwrap_or_default(), answers.into_iter().filter_map(Result::err).collect())
+    let highest = answers.iter().flatten().copied().max().unwrap_or_default();
+    UsedLsn { highest, warnings: answers.into_iter().filter_map(Result::err).collect() }
 }

@@ -100,7 +100,7 @@ impl TableSource for RepositoryTables {
         tables: &[TableFile],
     ) -> Result<Arc<dyn Fs>, OfferError> {
         let base = self.base(offer, disk)?;
-        let remote = base.link(&self.host.env, dir, tables).await.map_err(OfferError::Repository)?;
+        let remote = base.attach(&self.host.env, dir, tables).await.map_err(OfferError::Repository)?;
         Ok(Arc::new(remote))
     }
 

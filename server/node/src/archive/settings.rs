@@ -275,6 +275,15 @@ pub struct BackupSettings {
     difference: Mutex<Option<String>>,
 }
 
+/// The objectives, as messages and records have them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Objectives {
+    /// `recovery.rpo`, or 0 if it is not set.
+    pub rpo_ms: u64,
+    /// `recovery.rto`, or 0 if it is not set.
+    pub rto_ms: u64,
+}
+
 impl BackupSettings {
     pub(super) fn new(config: &Config, host: &Host) -> anyhow::Result<Self> {
         let own = OwnSettings::new(config, Arc::clone(&host.buckets))?;
@@ -304,12 +313,12 @@ impl BackupSettings {
         self.active.borrow().copy.clone()
     }
 
-    /// The objectives `recovery.rpo` and `recovery.rto` in milliseconds, or 0 if they are not set.
+    /// Returns the objectives that apply now.
     #[must_use]
-    pub fn objectives(&self) -> (u64, u64) {
+    pub fn objectives(&self) -> Objectives {
         let ms = |time: Option<Duration>| time.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(u64::MAX));
         let BackupConfig { rpo, rto, .. } = self.active.borrow().backups;
-        (ms(rpo), ms(rto))
+        Objectives { rpo_ms: ms(rpo), rto_ms: ms(rto) }
     }
 
     /// The shared settings that this node uses, where they differ from the defaults. The URLs are left out.

@@ -40,7 +40,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::leave_record;
-use super::promotion::{PROMOTION_TIMEOUT, used_lsn};
+use super::promotion::{PROMOTION_TIMEOUT, UsedLsn, used_lsn};
 use super::settings::StoredSettings;
 use crate::config::Config;
 use crate::directory;
@@ -115,6 +115,15 @@ struct Progress {
     is_superseded: bool,
     /// The settings of the cluster at the promotion.
     settings: Option<StoredSettings>,
+}
+
+/// The result of the promotion of a standby.
+#[derive(Debug)]
+pub struct Promoted {
+    /// The epoch in which the node will lead.
+    pub epoch: Epoch,
+    /// What the promotion could not make sure of.
+    pub warnings: Vec<String>,
 }
 
 impl Standby {
@@ -379,7 +388,7 @@ impl Standby {
         driver: &Driver,
         is_exercise: bool,
         failed_at: Option<FailureTime>,
-    ) -> Result<(Epoch, Vec<String>), Failure> {
+    ) -> Result<Promoted, Failure> {
         // Opening the data takes a moment after a start.
         let mut ready = driver.ready();
         let _ = tokio::time::timeout(OPEN_TIMEOUT, ready.wait_for(|r| *r)).await;
@@ -406,7 +415,7 @@ impl Standby {
         store: Arc<Store>,
         is_exercise: bool,
         failed_at: Option<FailureTime>,
-    ) -> Result<(Epoch, Vec<String>), Failure> {
+    ) -> Result<Promoted, Failure> {
         let began_us = self.inner.env.clock.wall().0;
         let _appending = self.inner.appending.lock().await;
         if self.inner.is_leaving.load(Ordering::Relaxed) {
@@ -414,7 +423,7 @@ impl Standby {
         }
         if *self.inner.has_ended.borrow() {
             // An earlier request has done this, and the process is about to restart.
-            return Ok((store.log().last().epoch.next(), Vec::new()));
+            return Ok(Promoted { epoch: store.log().last().epoch.next(), warnings: Vec::new() });
         }
         if self.started_timeline(&store)?.is_none() {
             self.finish_following(&store).await?;
@@ -438,7 +447,7 @@ impl Standby {
             .await;
         }
         let this = self.clone();
-        let (used, mut warnings) = used_lsn(vec![self.inner.repository.clone()]).await;
+        let UsedLsn { highest: used, mut warnings } = used_lsn(vec![self.inner.repository.clone()]).await;
         warnings.retain(|_| !is_exercise);
         warnings.iter().for_each(|text| tracing::warn!("{text}"));
         let last = mainstay_status::format::time::utc(store.log().last().ts.0);
@@ -452,7 +461,7 @@ impl Standby {
         self.inner.events.emit(Kind::PromotedWithLoss, text);
         self.inner.has_taken_over.store(takes_over, Ordering::Relaxed);
         self.inner.has_ended.send_replace(true);
-        Ok((epoch.next(), warnings))
+        Ok(Promoted { epoch: epoch.next(), warnings })
     }
 
     /// Returns the cluster and the timeline with which the log ends, if a promotion has started it and was interrupted.

@@ -48,8 +48,8 @@ fn own_acknowledged(driver: &Driver, service: &Service) -> Option<LogEnd> {
 /// Whether a store has a record, in its log or in its tables.
 fn has_record(store: &Store, LogEnd { epoch, lsn }: LogEnd) -> bool {
     if lsn <= store.log().start().lsn {
-        let later_epoch = store.tree().epoch_history().into_iter().find(|(later, _)| *later > epoch);
-        return later_epoch.is_none_or(|(_, start)| lsn < start);
+        let later_epoch = store.tree().epoch_history().into_iter().find(|later| later.epoch > epoch);
+        return later_epoch.is_none_or(|later| lsn < later.lsn);
     }
     store.log().position_at(lsn).is_ok_and(|own| own.is_some_and(|own| own.epoch == epoch))
 }

@@ -100,8 +100,8 @@ impl ArchiveTasks<'_> {
             };
             if let Some(repository) = &active.repository {
                 repository.follow_data_format(driver.format());
-                let (rpo_ms, rto_ms) = settings.objectives();
-                evidence.begin_records(store, repository, rpo_ms, rto_ms);
+                let objectives = settings.objectives();
+                evidence.begin_records(store, repository, objectives.rpo_ms, objectives.rto_ms);
                 let recording =
                     end.run_until_cancelled(evidence.keep_records(driver, store, &service.acks, repository));
                 let copy = CopyTimelines::new(active.copy.clone());

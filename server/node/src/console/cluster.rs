@@ -319,7 +319,7 @@ impl ArchiveView {
             rpo_ms: a.rpo_ms,
             rto_ms: a.rto_ms,
             newest_base_us: a.base_us(),
-            newest_restorable_us: a.window_us().1,
+            newest_restorable_us: a.window().newest_us,
             test_restore: a.repository.test.as_ref().map(test),
         }
     }

@@ -34,7 +34,7 @@ use crate::service::stamps::CONFIRM_TIME;
 use crate::service::stamps::encoding::{ItemReader, LocalItem};
 use crate::service::stamps::item::{LinkTime, OriginId};
 use crate::service::system_keys::SystemKey;
-use crate::service::{Abort, Failure, RoleChecks};
+use crate::service::{Abort, Failure, Leadership, RoleChecks};
 
 /// Time between two polls of the calls of the linked clusters.
 const POLL_EVERY: Duration = Duration::from_millis(10);
@@ -95,7 +95,7 @@ fn has_room(state: &LinkState, links: &[Link]) -> bool {
 impl LinkManager {
     /// Makes sure that a new primary may write with the origin of its cluster.
     pub(super) async fn prepare_origin(&self) -> Result<(), Failure> {
-        let (store, epoch, start) = self.driver.require_primary()?;
+        let Leadership { store, epoch, epoch_start: start } = self.driver.require_primary()?;
         store.applied().reached(start).await.map_err(|_| Failure::epoch_ended())?;
         let view = store.view();
         let StoredLinks { state, links } = blocking(move || StoredLinks::read(&view)).await?;

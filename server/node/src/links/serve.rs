@@ -35,7 +35,7 @@ use crate::service::stamps::item::{OriginId, Stamp};
 use crate::service::stamps::still_joining;
 use crate::service::system_keys::SystemKey;
 use crate::service::watch::read_log;
-use crate::service::{Failure, RoleChecks};
+use crate::service::{Failure, Leadership, RoleChecks};
 
 /// Maximum size of the records in one message, unless it has only one. That is about 1,000 small writes.
 const MESSAGE_BYTES: usize = 128 << 10;
@@ -177,7 +177,7 @@ impl LinkManager {
         if state.joining {
             return Err(still_joining());
         }
-        let (store, _, epoch_start) = self.driver.require_primary()?;
+        let Leadership { store, epoch_start, .. } = self.driver.require_primary()?;
         let (position, confirms_log, items) = block_in_place(|| {
             let position = locate(store, &start, view.lsn())?;
             let confirms_log =

@@ -22,7 +22,7 @@ use super::stored::{self, STATE};
 use super::version_vectors::RangeVectors;
 use super::{Link, LinkManager, LinkProgress, StoredLinks};
 use crate::service::stamps::encoding::{self, TOMBSTONES};
-use crate::service::{Failure, ReadOptions, RoleChecks};
+use crate::service::{Failure, Leadership, ReadOptions, RoleChecks};
 
 /// Time between two polls of the stored links.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -45,7 +45,7 @@ impl LinkManager {
         let mut role = self.driver.role();
         loop {
             role.mark_unchanged();
-            if let Ok((_, epoch, _)) = self.driver.require_primary() {
+            if let Ok(Leadership { epoch, .. }) = self.driver.require_primary() {
                 // A puller of an earlier epoch may have finished a message after that epoch had ended.
                 self.with_all_progress(|all| all.values_mut().for_each(|live| live.position = None));
                 tokio::select! {

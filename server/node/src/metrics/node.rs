@@ -2,7 +2,7 @@
 
 use mainstay_proto::typed::{Mode, Role};
 use mainstay_proto::v1::{ArchiveStatus, RepositoryCheck, StatusResponse};
-use mainstay_status::facts::{ArchiveFacts, NodeFacts, PrimaryFacts, ReplicaFacts};
+use mainstay_status::facts::{ArchiveFacts, NodeFacts, PrimaryFacts, ReplicaFacts, RestorableWindow};
 use mainstay_status::{Kind, PotentialLoss, judge_node, spares};
 
 use super::samples::SampleWriter;
@@ -165,7 +165,7 @@ fn add_archive(m: &mut SampleWriter<'_>, s: &StatusResponse, p: &PrimaryFacts, a
         "Time between the newest base backup and the newest write, whose log a restore has to replay",
         archive.base_us().map(|base_us| s.commit_ts_us.saturating_sub(base_us) as f64 / 1e6),
     );
-    let (oldest_us, newest_us) = archive.window_us();
+    let RestorableWindow { oldest_us, newest_us } = archive.window();
     m.gauge(
         "oldest_restorable_timestamp_seconds",
         "Earliest moment that can be restored, as Unix time",

@@ -48,7 +48,7 @@ impl StorageFacts {
         let scrubbed = stats.scrub.last_whole_at.0;
         // If the clock has gone back since, the age is unknown [I16].
         let scrub_age = now.checked_sub(scrubbed).filter(|_| scrubbed > 0).map(Duration::from_micros);
-        Self { stats, log_bytes: store.log().disk_usage().0, scrub_age, disk_bytes }
+        Self { stats, log_bytes: store.log().disk_usage().bytes, scrub_age, disk_bytes }
     }
 
     /// Whether the node rejects writes for lack of disk space or file handles.

@@ -30,11 +30,20 @@ pub fn connections_max(others: usize, memory_limit: u64) -> usize {
     usize::try_from(max).unwrap_or(usize::MAX)
 }
 
-/// Returns the maximum number of calls in progress at a node, and on one of its connections.
+/// The maximum number of calls in progress.
+#[derive(Clone, Copy, Debug)]
+pub struct CallLimits {
+    /// At the whole node.
+    pub of_node: usize,
+    /// On one connection.
+    pub of_connection: usize,
+}
+
+/// Returns the limits for a node with this much memory.
 #[must_use]
-pub fn calls_max(memory_limit: u64) -> (usize, usize) {
+pub fn calls_max(memory_limit: u64) -> CallLimits {
     let all = (memory_limit / CALL_BYTES).min(1 << 24) as usize;
-    (all, (all / 2).max(1024))
+    CallLimits { of_node: all, of_connection: (all / 2).max(1024) }
 }
 
 /// Limits the open connections of one or more ports.

@@ -31,7 +31,7 @@ pub use arrivals::{IncompleteRequest, IncompleteRequests};
 pub use certificate::{ADMIN_UNIT, CallerCertificate, CertificateKind, NODE_UNIT, host_names};
 pub use channels::{AddressError, AuthenticatedChannel, ChannelPool};
 pub use frames::spawn_for_call;
-pub use limit::{CallGuard, ConnectionLimiter, calls_max, connections_max};
+pub use limit::{CallGuard, CallLimits, ConnectionLimiter, calls_max, connections_max};
 pub use listener::Listener;
 pub use reply_budget::{ReplyBudget, ReplyMemoryGuard};
 pub use reservations::MemoryReservation;

@@ -37,11 +37,15 @@ pub struct Http2Options {
     /// Maximum number of streams of a connection. A client that needs more waits without an error, so the node must refuse
     /// calls before that.
     pub streams: u32,
-    /// Number of bytes that can arrive before they are read: for a request, and for a connection. h2 also closes a connection
-    /// that has one unread frame of a few bytes for each 512 bytes of the latter.
-    pub windows: (u32, u32),
-    /// Silence after which the node sends a ping, and the time that the caller has to answer.
-    pub pings: (Duration, Duration),
+    /// Number of bytes of a request that can arrive before they are read.
+    pub stream_window: u32,
+    /// The same for a whole connection. h2 also closes a connection that has one unread frame of a few bytes for each 512 bytes of
+    /// this window.
+    pub connection_window: u32,
+    /// Silence after which the node sends a ping.
+    pub ping_after: Duration,
+    /// The time that the caller has to answer a ping.
+    pub ping_timeout: Duration,
 }
 
 impl Http2Options {
@@ -50,10 +54,10 @@ impl Http2Options {
         builder
             .timer(TokioTimer::new())
             .max_concurrent_streams(self.streams)
-            .initial_stream_window_size(self.windows.0)
-            .initial_connection_window_size(self.windows.1)
-            .keep_alive_interval(self.pings.0)
-            .keep_alive_timeout(self.pings.1)
+            .initial_stream_window_size(self.stream_window)
+            .initial_connection_window_size(self.connection_window)
+            .keep_alive_interval(self.ping_after)
+            .keep_alive_timeout(self.ping_timeout)
             // All calls can time out while the node is paused. That must not end the other calls of their connection.
             .max_pending_accept_reset_streams(4 * self.streams as usize)
             // Counts for the life of a connection, also the late parts of refused requests. Each can queue a frame.
@@ -77,7 +81,7 @@ pub async fn serve(router: Router, mut listener: Listener, http2: Http2Options, 
             Protocol::Http1 => connections.spawn(serve_http1(router, stream, end)),
             Protocol::Http2 => connections.spawn(serve_http2(router, stream, http2, end)),
             Protocol::Frames => {
-                let patience = http2.pings.0 + http2.pings.1;
+                let patience = http2.ping_after + http2.ping_timeout;
                 connections.spawn(without_own_wake_ups(Box::pin(frames::serve(router, stream, patience, end))))
             }
         };
@@ -88,7 +92,7 @@ pub async fn serve(router: Router, mut listener: Listener, http2: Http2Options, 
 }
 
 async fn serve_http2(router: Router, stream: AcceptedStream, settings: Http2Options, end: CancellationToken) {
-    let (stream_window, connection_window) = settings.windows;
+    let Http2Options { stream_window, connection_window, .. } = settings;
     let from = Connection {
         window: Some(SpareWindow::new(stream_window, connection_window).into()),
         ..stream.connection.clone()

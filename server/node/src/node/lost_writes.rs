@@ -28,8 +28,8 @@ async fn report_tails(node: &Node, driver: &Driver) {
     tails.mark_changed();
     while tails.changed().await.is_ok() {
         let Some(CutTail { path, bytes, .. }) = tails.borrow_and_update().clone() else { continue };
-        let Some((lost, first)) = node.lost_file(path).await else { continue };
-        let time = size::millis(lost.ts.0.saturating_sub(first.0).div_ceil(1000));
+        let Some(lost) = node.lost_file(path).await else { continue };
+        let time = size::millis(lost.ts.0.saturating_sub(lost.first_ts.0).div_ceil(1000));
         let text = format!(
             "the cluster continued without {} of this node ({}, written within {time}), which may have been \
              acknowledged; `mainstay cluster lost-writes` shows them",

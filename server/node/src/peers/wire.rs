@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mainstay_engine::codec::Cursor;
-use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
+use mainstay_engine::{Chain, ClusterId, CommitTs, Epoch, EpochStartLsn, Lsn, Position, TimelineId};
 use mainstay_proto::v1;
 use mainstay_replication::configuration::{Configuration, ConfigurationId, StoredConfiguration};
 use mainstay_replication::core::{Envelope, LogEnd, Message, NodeReport, PeerId, PrimaryProgress};
@@ -415,7 +415,7 @@ pub(super) fn encode_checkpoint_part(part: CheckpointPart) -> v1::CheckpointChun
             manifest: manifest.into(),
             cluster_id: encode_cluster(cluster).into(),
             timeline: timeline.0,
-            epochs: epochs.iter().map(|(epoch, lsn)| v1::LogEnd { epoch: epoch.0, lsn: lsn.0 }).collect(),
+            epochs: epochs.iter().map(|start| v1::LogEnd { epoch: start.epoch.0, lsn: start.lsn.0 }).collect(),
         }),
         CheckpointPart::Table { id, bytes, blake3 } => Chunk::Table(v1::CheckpointTable {
             id: id.to_be_bytes().to_vec().into(),
@@ -439,7 +439,9 @@ pub(super) fn decode_checkpoint_part(c: v1::CheckpointChunk) -> Result<Checkpoin
             timeline: TimelineId(s.timeline),
             position: decode_position(s.position)?,
             epochs: match s.epochs.len() {
-                0..=EPOCHS_MAX => s.epochs.iter().map(|e| (Epoch(e.epoch), Lsn(e.lsn))).collect(),
+                0..=EPOCHS_MAX => {
+                    s.epochs.iter().map(|e| EpochStartLsn { epoch: Epoch(e.epoch), lsn: Lsn(e.lsn) }).collect()
+                }
                 _ => return Err(MalformedMessage("too many epochs")),
             },
             manifest: s.manifest.to_vec(),

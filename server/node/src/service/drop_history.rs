@@ -82,7 +82,7 @@ impl Service {
 
 /// Returns the LSN before which an operator has given up the history of `view`, or zero. Tables may still have some of it.
 pub(super) fn dropped_before(view: &View) -> Result<Lsn, mainstay_engine::Error> {
-    Ok(view.get(Keyspace::SYSTEM, KEY)?.map_or(Lsn::ZERO, |request| request.lsn.min(view.history_floor().0)))
+    Ok(view.get(Keyspace::SYSTEM, KEY)?.map_or(Lsn::ZERO, |request| request.lsn.min(view.history_floor().lsn)))
 }
 
 async fn drop_before(store: &Store, lsn: Lsn, events: &EventLog) {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::service::Leadership;
 use mainstay_engine::batch::Keyspace;
 use mainstay_engine::expiry::{Expiry, INDEX, IndexSweep, SCANS_PER_PASS, index_key, indexed_key};
 use mainstay_engine::store::Store;
@@ -75,7 +76,7 @@ impl ExpiryWorker {
     pub(super) async fn sweep_indexes(&self, end: CancellationToken) {
         let mut sweeps = [SystemKey::Expiry, SystemKey::LeaseKey].map(|kind| IndexSweep::new(kind as u8));
         while end.run_until_cancelled(periodic::wait(SCAN_INTERVAL)).await.is_some() {
-            let Ok((store, epoch, _)) = self.driver.require_primary() else { continue };
+            let Ok(Leadership { store, epoch, .. }) = self.driver.require_primary() else { continue };
             tokio::select! {
                 biased;
                 () = end.cancelled() => {}
@@ -108,7 +109,7 @@ impl ExpiryWorker {
     /// Deletes what is due if this node is the primary. `failures` counts the calls in a row that have failed.
     async fn delete_due(&self, expiry: &mut Expiry, failures: &mut u32, end: &CancellationToken) {
         let deleted = match self.driver.require_primary() {
-            Ok((store, epoch, _)) => tokio::select! {
+            Ok(Leadership { store, epoch, .. }) => tokio::select! {
                 deleted = delete_all_due(store, epoch, expiry) => deleted,
                 () = self.driver.until_role_ends(epoch) => Ok(()),
                 () = end.cancelled() => Ok(()),

@@ -133,7 +133,7 @@ fn read(view: &View, range: KeyRange<&[u8]>, query: HistoryQuery, trace: &Reques
     let more = left_out.is_some() && recent == changes.len();
     changes.truncate(recent);
     trace.returned_page(recent, changes.iter().map(|c| c.key.len() + c.value.as_ref().map_or(0, Vec::len)).sum());
-    let (floor, ts) = view.history_floor();
-    let complete_since = (floor > Lsn::ZERO).then_some(ts);
+    let floor = view.history_floor();
+    let complete_since = (floor.lsn > Lsn::ZERO).then_some(floor.ts);
     Ok(KeyHistory { changes, complete_since, more })
 }

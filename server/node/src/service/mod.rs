@@ -49,7 +49,7 @@ pub use lease::{
 pub use mainstay_backup::author::is_client_write;
 pub(crate) use read::{DISK_READS_MAX, MaybeOverdue, not_arrived};
 pub use read::{Entry, EntryArena, GetResult, ReadOptions, ReadView, ScanPage, ScanRange, check_range_not_torn};
-pub(crate) use role::RoleChecks;
+pub(crate) use role::{Leadership, RoleChecks};
 pub(crate) use state::AppliedView;
 pub use watch::{ChangeOperation, RecordChange};
 pub use write::{

@@ -9,13 +9,22 @@ use mainstay_status::problems::Problem;
 
 use super::{Code, Failure, RetryClass};
 
+/// What a node has while it is the primary.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Leadership<'a> {
+    pub(crate) store: &'a Arc<Store>,
+    pub(crate) epoch: Epoch,
+    /// The LSN of the first record of the epoch.
+    pub(crate) epoch_start: Lsn,
+}
+
 /// Adds the checks of requests to the replication driver.
 pub(crate) trait RoleChecks {
     /// Returns the store if this node has data.
     fn require_store(&self) -> Result<&Arc<Store>, Failure>;
 
-    /// Returns the store, the epoch and the epoch's first LSN if this node is the primary.
-    fn require_primary(&self) -> Result<(&Arc<Store>, Epoch, Lsn), Failure>;
+    /// Returns the store and the epoch if this node is the primary.
+    fn require_primary(&self) -> Result<Leadership<'_>, Failure>;
 
     /// Returns the earliest possible commit timestamp of a write that starts now, or 0 if this node has no data.
     fn cluster_time(&self) -> CommitTs;
@@ -36,14 +45,14 @@ impl RoleChecks for Driver {
         })
     }
 
-    fn require_primary(&self) -> Result<(&Arc<Store>, Epoch, Lsn), Failure> {
+    fn require_primary(&self) -> Result<Leadership<'_>, Failure> {
         let roles = self.role();
         let role = roles.borrow();
         if role.role == RoleName::Primary {
             let epoch = role.epoch;
             let epoch_start = role.epoch_start;
             drop(role);
-            return Ok((self.require_store()?, epoch, epoch_start));
+            return Ok(Leadership { store: self.require_store()?, epoch, epoch_start });
         }
         let role = role.clone();
         let known = role.primary.map_or_else(String::new, |p| format!("; the primary is node {p}"));

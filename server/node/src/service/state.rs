@@ -98,7 +98,7 @@ impl Service {
         let store = self.driver.store().ok_or(CommitTs(0))?;
         let timeline = store.tree().timeline().filter(|t| t.timeline == timeline);
         let start = timeline.and_then(|t| store.tree().epoch_start_after(t.fork));
-        start.map(|(_, ts)| ts).ok_or_else(|| store.log().last().ts)
+        start.map(|start| start.ts).ok_or_else(|| store.log().last().ts)
     }
 
     /// Returns the value of a key in the system keyspace, as far as this node has applied the log.

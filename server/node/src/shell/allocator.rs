@@ -16,8 +16,8 @@ use crate::system::{resident_bytes, trim_memory};
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of looks between two trims. An idle node has returned its buffers after that.
 const LOOKS_MAX: u32 = 20;
-/// The memory outside the store may grow by 1/`GROWTH_PART` of the memory limit between two trims.
-const GROWTH_PART: u64 = 8;
+/// The memory outside the store may grow by 1/`GROWTH_DIVISOR` of the memory limit between two trims.
+const GROWTH_DIVISOR: u64 = 8;
 
 /// What the node has seen since its last trim.
 #[derive(Clone, Copy, Debug, Default)]
@@ -32,7 +32,7 @@ impl SinceTrim {
     fn look(&mut self, outside: u64, memory_limit: u64) -> bool {
         self.looks += 1;
         self.least_outside = self.least_outside.min(outside);
-        self.looks >= LOOKS_MAX || outside - self.least_outside > memory_limit / GROWTH_PART
+        self.looks >= LOOKS_MAX || outside - self.least_outside > memory_limit / GROWTH_DIVISOR
     }
 }
 

@@ -50,8 +50,10 @@ const PEER_CONNECTIONS: usize = 64;
 
 const FOR_PEERS: Http2Options = Http2Options {
     streams: 4096,
-    windows: (4 << 20, 16 << 20),
-    pings: (Duration::from_secs(2), Duration::from_secs(4)),
+    stream_window: 4 << 20,
+    connection_window: 16 << 20,
+    ping_after: Duration::from_secs(2),
+    ping_timeout: Duration::from_secs(4),
 };
 
 pub(super) const FOR_CLIENTS: Http2Options = Http2Options {
@@ -59,9 +61,11 @@ pub(super) const FOR_CLIENTS: Http2Options = Http2Options {
     streams: 1024,
     // A node has many clients, and each could fill its windows with requests that have to wait. Twelve large ones may wait for
     // memory on one connection.
-    windows: (1 << 20, 16 << 20),
+    stream_window: 1 << 20,
+    connection_window: 16 << 20,
     // A program that pauses for a few seconds, or is short of processor time, keeps its connection.
-    pings: (Duration::from_secs(2), Duration::from_secs(10)),
+    ping_after: Duration::from_secs(2),
+    ping_timeout: Duration::from_secs(10),
 };
 
 pub(super) struct ServerContext {
@@ -111,7 +115,7 @@ impl ServerContext {
             accounts,
             forwarder,
             limiter: ConnectionLimiter::new(connections_max(PEER_CONNECTIONS, config.memory_limit), Limit::Connections),
-            grpc: Http2Options { streams: FOR_CLIENTS.streams + calls.1 as u32, ..FOR_CLIENTS },
+            grpc: Http2Options { streams: FOR_CLIENTS.streams + calls.of_connection as u32, ..FOR_CLIENTS },
             limits,
             web,
             trend,
@@ -196,7 +200,8 @@ impl ServerContext {
         let router = etcd::with_http(&self.etcd, self.etcd_services.clone())?
             .route("/metrics", axum::routing::get_service(self.web.clone()));
         // Some gRPC libraries answer pings only every five seconds while their program makes no call.
-        let http2 = Http2Options { pings: (Duration::from_secs(10), Duration::from_secs(20)), ..self.grpc };
+        let http2 =
+            Http2Options { ping_after: Duration::from_secs(10), ping_timeout: Duration::from_secs(20), ..self.grpc };
         let serving = serve(router, listener, http2, self.end.clone());
         let retaining = self.node.service.clone().retain_log(self.history_window, self.end.clone());
         Ok(futures::future::join(serving, retaining).map(drop).boxed())

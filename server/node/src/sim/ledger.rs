@@ -135,9 +135,8 @@ impl Ledger {
             } else if write.at.epoch < applied.epoch {
                 write.is_truncated = true;
                 write.settled_us = Some(now_us());
-                let next = store.tree().epoch_history().into_iter().find(|(epoch, _)| *epoch > write.at.epoch);
-                let began = next.and_then(|(_, lsn)| store.tree().epoch_start_after(lsn.prev()));
-                write.truncated_us = began.map_or(0, |(_, ts)| ts.0);
+                let next = store.tree().epoch_history().into_iter().find(|next| next.epoch > write.at.epoch);
+                write.truncated_us = next.map_or(0, |next| next.ts.0);
             }
         }
     }

@@ -14,7 +14,7 @@ use mainstay_status::format::time::utc;
 
 use super::node_file::{NodeFile, RepositoryUse};
 use crate::backup::key::with_warnings;
-use crate::failure::{Hint, classify, usage};
+use crate::failure::{Classified, Hint, classify, usage};
 
 /// Stands for the repository of the nodes after `--repository-at`. It is no URL, so a node refuses it.
 pub(super) const NEW_URL: &str = "NEW_URL";
@@ -143,7 +143,7 @@ pub(super) fn may_be_lost(error: &anyhow::Error) -> bool {
 /// Puts `advice` before the usual advice for an error, which may be to create a new bucket.
 pub(super) fn with_advice(error: anyhow::Error, advice: Option<String>) -> anyhow::Error {
     let Some(advice) = advice else { return error };
-    let (exit, usual) = classify(&error);
+    let Classified { exit, next: usual } = classify(&error);
     let next = usual.map_or_else(|| advice.clone(), |usual| format!("{advice}; otherwise, {usual}"));
     Hint { what: error.to_string(), next, exit }.into()
 }

@@ -88,7 +88,7 @@ impl<'a> Past<'a> {
                 && let Err(error) = self.archive().await
             {
                 self.has_failed_to_open.store(true, Ordering::Relaxed);
-                let advice = classify(&error).1.unwrap_or_default();
+                let advice = classify(&error).next.unwrap_or_default();
                 output::eprint(format!("warning: cannot read the older log in the repository: {error}; {advice}"));
             }
             if self.has_failed_to_open.load(Ordering::Relaxed) {

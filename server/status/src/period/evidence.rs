@@ -2,6 +2,7 @@
 
 use mainstay_backup::author::is_client_write;
 use mainstay_backup::evidence::objectives::{ObjectiveHistory, StoredHistory};
+use mainstay_backup::evidence::recovery::StoredRecoveries;
 use mainstay_backup::supervisor::known_repository::RepositoryLocation;
 use mainstay_backup::{Error, Repository};
 use mainstay_proto::v1::DiagnoseResponse;
@@ -23,7 +24,7 @@ impl PeriodReport {
         nodes: &[DiagnoseResponse],
     ) -> Result<(Self, Vec<Error>), Error> {
         let PeriodRequest { from_us, to_us, created_us, .. } = request;
-        let (mut recoveries, mut problems) = repository.recoveries().await?;
+        let StoredRecoveries { records: mut recoveries, unusable: mut problems } = repository.recoveries().await?;
         // The old cluster may have gone on after the last count, or after its successor has stopped.
         for recovery in recoveries.iter_mut().filter(|r| RecoverySummary::new((*r).clone()).overlaps(from_us, to_us)) {
             match recovery.count_again(repository, is_client_write).await {

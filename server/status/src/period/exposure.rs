@@ -18,7 +18,7 @@ pub(super) fn short_holes(proved: &[Interval], whole: &[Interval], recoveries: &
     let known = flatten(proved.iter().copied().chain(starts));
     let bridges: Vec<_> = known.array_windows().filter_map(|[before, after]| bridge(before, after)).collect();
     let holes = gaps(whole, 0, u64::MAX);
-    holes.into_iter().flat_map(|(from_us, to_us)| within(&bridges, from_us, to_us)).collect()
+    holes.into_iter().flat_map(|hole| within(&bridges, hole.from_us, hole.to_us)).collect()
 }
 
 fn bridge(before: &Interval, after: &Interval) -> Option<Interval> {

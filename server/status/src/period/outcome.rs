@@ -253,10 +253,7 @@ impl ObjectiveAccessors {
             times(self.miss, proved, &|i| is_miss(i, State::Missed)),
             drill,
             recovery,
-            when(
-                "there is no evidence",
-                gaps(whole, from_us, to_us).into_iter().map(|(from_us, to_us)| from_us..to_us),
-            ),
+            when("there is no evidence", gaps(whole, from_us, to_us).into_iter().map(|gap| gap.from_us..gap.to_us)),
             times("the repository may have been damaged or out of reach", proved, &|i| i.state == State::Unknown),
             times("a write that a failover has lost may have been at risk", open_failovers, &|_| true),
             times("no objective was set", whole, &|i| i.objective_ms.is_none()),

@@ -34,7 +34,7 @@ impl CountedFiles {
             let fs = &*store.env().fs;
             let tails = cut_tails(fs, store.dir()).ok()?;
             let dirs = kept_data(&store).ok()?;
-            let paths = tails.iter().map(|tail| tail.path.clone()).chain(dirs.iter().map(|(dir, _)| dir.clone()));
+            let paths = tails.iter().map(|tail| tail.path.clone()).chain(dirs.iter().map(|kept| kept.dir.clone()));
             let now = Self { timeline: Some(recovery.timeline), paths: paths.collect() };
             if now == before {
                 return None;
@@ -52,8 +52,8 @@ impl CountedFiles {
             let is_own =
                 |dir: &Path| matches!(Identity::read(store.env(), dir), Ok(Some(i)) if i.cluster == recovery.cluster);
             let of_tails = tails.iter().map(|tail| in_one(&|see| tail.check_each(fs, see).map(drop)));
-            let dirs = dirs.iter().filter(|(dir, _)| is_own(dir));
-            let of_dirs = dirs.map(|(dir, _)| in_one(&|see| read_log(fs, dir, recovery.kept_lsn, see)));
+            let dirs = dirs.iter().filter(|kept| is_own(&kept.dir));
+            let of_dirs = dirs.map(|kept| in_one(&|see| read_log(fs, &kept.dir, recovery.kept_lsn, see)));
             Some((now, of_tails.chain(of_dirs).max().flatten()))
         });
         let (now, lost) = counting.await.ok()??;

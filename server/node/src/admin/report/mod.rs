@@ -32,7 +32,7 @@ use tokio::sync::Semaphore;
 
 use super::Node;
 use crate::archive::test_restore::TestRestoreResult;
-use crate::archive::{Archive, BaseBackupState};
+use crate::archive::{Archive, BaseBackupState, RepositoryStatus};
 
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -108,18 +108,18 @@ async fn state(node: &Node) -> v1::StatusResponse {
         let early = Some(node.service.acks.last(store)).filter(|lsn| leads && *lsn > store.committed().get());
         out.acknowledged_lsn = early.unwrap_or_default().max(driver.acknowledged().get()).0;
         out.archived_lsn = archive.sessions.archived().get().0;
-        if let Some((_, archiver)) = archived.as_ref().filter(|_| leads) {
+        if let Some(RepositoryStatus { archiver, .. }) = archived.as_ref().filter(|_| leads) {
             lag_ms = archive_lag_ms(store, archive.sessions.archived().get(), archiver, disk_query).await;
         }
         out.storage = Some(storage(store));
     }
     if let Some(rule) = rule.filter(|_| leads) {
         add_peers(driver, rule, &mut out);
-        survival::add(driver, archived.as_ref().map(|(_, archiver)| archiver), &mut out);
+        survival::add(driver, archived.as_ref().map(|status| &status.archiver), &mut out);
         add_lags(driver, disk_query, &mut out.peers).await;
     }
-    if let Some((repository, archiver)) = archived {
-        out.archive = Some(of_archive(node, leads, repository, archiver, lag_ms).await);
+    if let Some(RepositoryStatus { url, archiver }) = archived {
+        out.archive = Some(of_archive(node, leads, url, archiver, lag_ms).await);
     }
     set_origin(archive, &mut out);
     let store = driver.store().map(Arc::as_ref);
@@ -146,8 +146,8 @@ fn archive_status(archive: &Archive, s: ArchiveStatus) -> v1::ArchiveStatus {
         base_ts_us: archive.sessions.bases().ts().0,
         gone: s.state == ArchiverState::NoRepository,
         test_restore: archive.sessions.test_results().map(test_restore),
-        rpo_ms: archive.settings.objectives().0,
-        rto_ms: archive.settings.objectives().1,
+        rpo_ms: archive.settings.objectives().rpo_ms,
+        rto_ms: archive.settings.objectives().rto_ms,
         oldest_restorable_us: archive.sessions.oldest_moment().map_or(0, |ts| ts.0),
         archived_ts_us: s.archived_ts.0,
         address: archive.settings.repository().map(|r| r.address().to_owned()).unwrap_or_default(),
@@ -239,7 +239,7 @@ fn set_position(store: &Store, out: &mut v1::StatusResponse) {
 fn storage(store: &Store) -> v1::StorageStatus {
     let tree = store.tree().stats();
     v1::StorageStatus {
-        log_bytes: store.log().disk_usage().0,
+        log_bytes: store.log().disk_usage().bytes,
         table_bytes: tree.table_bytes(),
         tables: tree.tables(),
         memtable_bytes: tree.memtable_bytes,

@@ -15,16 +15,16 @@ use crate::archive::AuditStatus;
 
 fn check(store: &Store, checked: AuditStatus) -> v1::RepositoryCheck {
     let restorable = checked.damage.as_ref().and_then(|damage| damage.restorable);
-    let (last_loss_at, last_loss) = checked.last_loss.unwrap_or_default();
+    let last_loss = checked.last_loss.unwrap_or_default();
     v1::RepositoryCheck {
         checked_us: checked.at.map_or(0, |at| at.0),
         error: checked.error.unwrap_or_default(),
         damage: checked.damage.map(|damage| damage.what).unwrap_or_default(),
-        restorable_lsn: restorable.map_or(0, |(lsn, _)| lsn.0),
-        restorable_ts_us: restorable.map_or(0, |(_, ts)| ts.0),
-        lost_ms: restorable.map_or(0, |(_, ts)| age_ms(store, ts)),
-        last_loss,
-        last_loss_us: last_loss_at.0,
+        restorable_lsn: restorable.map_or(0, |last| last.lsn.0),
+        restorable_ts_us: restorable.map_or(0, |last| last.ts.0),
+        lost_ms: restorable.map_or(0, |last| age_ms(store, last.ts)),
+        last_loss: last_loss.what,
+        last_loss_us: last_loss.at.0,
     }
 }
 
@@ -85,7 +85,7 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
     let Node { archive, disk_query, .. } = node;
     out.on_own_disk = is_on_own_disk(node, store, &out.repository).await;
     out.check = archive.sessions.audit_status().map(|checked| check(store, checked));
-    out.left_behind = archive.sessions.left_behind().into_iter().flatten().map(|(_, text)| text).collect();
+    out.left_behind = archive.sessions.left_behind().into_iter().flatten().map(|left| left.text).collect();
     out.failing = archive.sessions.failing();
     out.unused_points = archive.sessions.unused_points();
     out.notes = archive.settings.notes();
@@ -104,7 +104,7 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
         // The copy has all committed records, but writes can be acknowledged before their commit.
         lag_ms = out.exposure.and_then(|exposure| exposure.age_ms).unwrap_or(0);
     }
-    let (gap_first, gap_last) = copy.gap.unwrap_or_default();
+    let gap = copy.gap.unwrap_or_default();
     out.copy = Some(v1::CopyStatus {
         on_own_disk: is_on_own_disk(node, store, &copy.url).await,
         repository: copy.url,
@@ -112,8 +112,8 @@ pub(super) async fn add(node: &Node, store: &Arc<Store>, out: &mut v1::ArchiveSt
         lag_ms,
         last_error: copy.error.unwrap_or_default(),
         gone: copy.is_gone,
-        gap_first: gap_first.0,
-        gap_last: gap_last.0,
+        gap_first: gap.first.0,
+        gap_last: gap.last.0,
         check: Some(check(store, copy.audit_status)),
         test_restore: copy.test_result.map(test_restore),
     });

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use super::{ANSWER_TIMEOUT, Ownership, OwnershipStatus};
 use crate::archive::promotion::PROMOTION_TIMEOUT;
 use crate::archive::settings::{ActiveSettings, StoredSettings};
-use crate::service::{ArchiveState, Code, Failure, RetryClass, RoleChecks, Service};
+use crate::service::{ArchiveState, Code, Failure, Leadership, RetryClass, RoleChecks, Service};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::archive) enum DataOrigin {
@@ -157,7 +157,7 @@ impl Ownership {
             return Ok(());
         }
         // After a crash, the record of the restore may be only in the log. Its absence proves nothing until that is applied.
-        let (store, _, epoch_start) = driver.require_primary()?;
+        let Leadership { store, epoch_start, .. } = driver.require_primary()?;
         if store.applied().get() < epoch_start {
             return Err(Failure::not_ready("this node is restored, and has not applied its log yet"));
         }

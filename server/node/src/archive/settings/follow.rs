@@ -16,7 +16,7 @@ use crate::archive::ownership::{Ownership, origin_of};
 use crate::config::{COPY, REPOSITORY};
 use crate::events::{EventLog, Kind};
 use crate::service::system_keys::{commit_json, read_json};
-use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
+use crate::service::{Code, Failure, Leadership, RetryClass, RoleChecks, Service};
 
 /// Time between two polls of the stored settings.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -207,7 +207,7 @@ impl SettingsTask<'_> {
     /// Turns backups off by storing empty settings.
     pub(in crate::archive) async fn turn_off(&self) -> Result<(), Failure> {
         let driver = self.driver;
-        let (store, epoch, _) = driver.require_primary()?;
+        let Leadership { store, epoch, .. } = driver.require_primary()?;
         if self.settings.own.repository.is_some() {
             let text = format!(
                 "node {} would go on with its own repository; first restart all nodes without archive.repository (--repository)",

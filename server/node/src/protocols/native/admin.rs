@@ -255,7 +255,7 @@ fn scrub_progress(p: ScrubPass) -> v1::ScrubProgress {
 
 fn damaged_table(t: DamagedTable) -> v1::DamagedTable {
     let with_space = |k: SpacedKey| [&[k.keyspace.0][..], &k.key].concat().into();
-    let (min_key, max_key) = t.keys.map(|(a, b)| (with_space(a), with_space(b))).unwrap_or_default();
+    let (min_key, max_key) = t.keys.map(|keys| (with_space(keys.first), with_space(keys.last))).unwrap_or_default();
     v1::DamagedTable {
         id: t.file.id.to_be_bytes().to_vec().into(),
         bytes: t.file.bytes,
@@ -265,8 +265,8 @@ fn damaged_table(t: DamagedTable) -> v1::DamagedTable {
         min_key,
         max_key,
         entries: t.file.entries,
-        min_lsn: t.lsns.0.0,
-        max_lsn: t.lsns.1.0,
+        min_lsn: t.lsns.first.0,
+        max_lsn: t.lsns.last.0,
         what: without_advice(&t.what).to_owned(),
     }
 }

@@ -25,7 +25,7 @@ use super::parts::{self, FieldSchemas, MessagePartCounter};
 use super::status;
 use crate::access::Caller;
 use crate::limits::Limit;
-use crate::net::{CallGuard, Connection, IncompleteRequest, IncompleteRequests, ReplyBudget};
+use crate::net::{CallGuard, CallLimits, Connection, IncompleteRequest, IncompleteRequests, ReplyBudget};
 use crate::protocols::{body, links, streaming};
 use crate::service::Failure;
 
@@ -111,20 +111,15 @@ impl AnonymousLimiter {
 }
 
 impl ClientLimits {
-    /// Creates the limits of a node. `calls` is the maximum number in progress: in all, and on one connection.
+    /// Creates the limits of a node.
     #[must_use]
-    pub fn new(
-        arrivals: &IncompleteRequests,
-        calls: (usize, usize),
-        answers: &ReplyBudget,
-        streams: &ReplyBudget,
-    ) -> Self {
+    pub fn new(arrivals: &IncompleteRequests, calls: CallLimits, answers: &ReplyBudget, streams: &ReplyBudget) -> Self {
         Self {
             arrivals: arrivals.clone(),
             status,
             data: DataLimits {
-                requests: Arc::new(Semaphore::new(calls.0)),
-                of_connection: calls.1,
+                requests: Arc::new(Semaphore::new(calls.of_node)),
+                of_connection: calls.of_connection,
                 answers: answers.clone(),
                 streams: streams.clone(),
             },
@@ -379,7 +374,7 @@ mod tests {
 
     fn limits() -> ClientLimits {
         let answers = ReplyBudget::new(0, Duration::ZERO);
-        ClientLimits::new(&IncompleteRequests::new(0), (4, 4), &answers, &answers)
+        ClientLimits::new(&IncompleteRequests::new(0), CallLimits { of_node: 4, of_connection: 4 }, &answers, &answers)
     }
 
     /// A service that either answers at once, with a stream that never ends, or never.

@@ -24,7 +24,7 @@ use super::timers::DueLease;
 use crate::service::expiry::SCAN_INTERVAL;
 use crate::service::read::ON_WORKER;
 use crate::service::write::{FetchPool, attempt_within, decide_and_append};
-use crate::service::{Failure, RoleChecks, Service};
+use crate::service::{Failure, Leadership, RoleChecks, Service};
 
 /// Maximum number of leases that the primary ends from memory before it waits for their records to commit.
 const ENDS_AT_ONCE: usize = 64;
@@ -46,7 +46,7 @@ pub(super) struct LeaseEnder<'a> {
 /// Ends leases that were not kept alive, whenever this node is the primary, until `end` is canceled.
 pub(in crate::service) async fn end_due_leases(service: &Service, end: CancellationToken) {
     while end.run_until_cancelled(periodic::wait(SCAN_INTERVAL)).await.is_some() {
-        let Ok((store, epoch, start)) = service.driver.require_primary() else { continue };
+        let Ok(Leadership { store, epoch, epoch_start: start }) = service.driver.require_primary() else { continue };
         if store.applied().get() < start {
             // The store may not have all leases yet.
             continue;

@@ -243,7 +243,7 @@ async fn a_lease_that_needs_several_records_ends_without_a_pause() {
     for keys in keys.chunks(5_000) {
         node.write(keys.iter().map(|key| Operation::PutLeased(key.as_bytes(), b"", id))).await.unwrap().unwrap();
     }
-    let (store, epoch, _) = node.driver.require_primary().unwrap();
+    let crate::service::Leadership { store, epoch, .. } = node.driver.require_primary().unwrap();
     ending::LeaseEnder::new(&node.service, store, epoch).end(timers::DueLease { id, granted: Lsn::MAX }).await.unwrap();
     assert_eq!(store.view().scan_prefix(Keyspace::USER, b"leased/", false).count(), 0);
 }
@@ -265,6 +265,6 @@ async fn each_kind_of_operation_takes_a_key_from_the_lease_of_an_earlier_put_in_
     node.write(earlier.into_iter().chain(later)).await.unwrap().unwrap();
     assert_eq!(node.service.lease_state(ending, true).await.unwrap().result.unwrap().keys, [b"leased"]);
     node.service.revoke_lease(ending, None::<fn(&[u8]) -> bool>).await.unwrap();
-    let (found, ..) = node.service.get(&keys, ReadOptions::default()).await.unwrap();
+    let found = node.service.get(&keys, ReadOptions::default()).await.unwrap().entries;
     assert_eq!(Vec::from_iter(found.into_iter().map(|entry| entry.key)), keys[..5]);
 }

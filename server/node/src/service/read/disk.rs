@@ -115,7 +115,7 @@ mod tests {
         let stall = node.fs.stall_reads();
         let get = |key: String| {
             let service = node.service.clone();
-            tokio::spawn(async move { service.get(&[key], ReadOptions::default()).await.unwrap().0.len() })
+            tokio::spawn(async move { service.get(&[key], ReadOptions::default()).await.unwrap().entries.len() })
         };
         let gets: Vec<_> = (1..COLD_KEYS).map(cold).map(get).collect();
         until_held(&stall, DISK_READS_MAX).await;

@@ -30,6 +30,7 @@ use super::traffic::{Kind, OperationKeys, RequestSender};
 use super::{Code, Failure, RetryClass, RoleChecks, Service, deadline};
 use crate::limits::Limit;
 use crate::net::{MESSAGE_BYTES_MAX, ReplyBudget};
+use crate::service::Leadership;
 pub(crate) use disk::DISK_READS_MAX;
 pub(super) use disk::{ON_WORKER, ReadThreadPermits, SHORT};
 pub(crate) use overdue::MaybeOverdue;
@@ -251,7 +252,7 @@ impl Service {
             }
             (store, self.driver.role().borrow().epoch)
         } else {
-            let (store, epoch, start) = self.driver.require_primary()?;
+            let Leadership { store, epoch, epoch_start: start } = self.driver.require_primary()?;
             // Wait for the first record of this epoch, because the commit LSN is stale before. Also wait for everything
             // that is committed by now: other clients may have received its acknowledgement.
             let committed =
@@ -326,11 +327,12 @@ impl Service {
     ///
     /// # Errors
     /// This node cannot serve the read, or reading the data failed.
-    pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadOptions) -> Result<(Vec<Entry>, Lsn, Epoch), Failure> {
+    pub async fn get(&self, keys: &[impl AsRef<[u8]>], at: ReadOptions) -> Result<GetResult, Failure> {
         let only = self.lists_keys().then(|| keys.iter().map(AsRef::as_ref).collect::<Vec<_>>());
         let read = || async {
             let ReadView { view, epoch } = self.view_for(at, only.as_deref()).await?;
-            Ok((self.get_in(&view, at, keys).await?, view.lsn(), epoch))
+            let entries = self.get_in(&view, at, keys).await?;
+            Ok(GetResult { entries, lsn: view.lsn(), epoch })
         };
         self.past_overdue(at, read).await
     }
@@ -467,7 +469,7 @@ fn check_not_undone(store: &Store, view: &View) -> Result<(), Failure> {
     let lsn = view.lsn();
     // The LSNs have a gap only before the start of a timeline that continues another one.
     let has_gap = store.tree().timeline().is_some_and(|t| t.parent != TimelineId(0));
-    if !has_gap || lsn == view.history_floor().0 {
+    if !has_gap || lsn == view.history_floor().lsn {
         return Ok(());
     }
     let mut times = BTreeMap::from([(lsn, None)]);

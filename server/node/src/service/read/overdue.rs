@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::ReadOptions;
-use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
+use crate::service::{Code, Failure, Leadership, RetryClass, RoleChecks, Service};
 
 /// Time after its expiry from which no fresh read returns a value. Until then, reads need not wait for its delete.
 const OVERDUE_AFTER: Duration = Duration::from_secs(1);
@@ -120,7 +120,7 @@ fn overdue_now(driver: &Driver) -> CommitTs {
 /// Lets the values that have expired by `time` vanish from all views, without waiting for their deletes. Returns false if this
 /// node cannot commit that in time.
 pub(in crate::service) async fn commit_time(driver: &Driver, time: CommitTs) -> bool {
-    let Ok((store, epoch, _)) = driver.require_primary() else { return false };
+    let Ok(Leadership { store, epoch, .. }) = driver.require_primary() else { return false };
     let Ok(lsn) = store.record_time(epoch, time) else { return false };
     tokio::select! {
         in_time = timeout(COMMIT_TIMEOUT, store.applied().reached(lsn)) => matches!(in_time, Ok(Ok(_))),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     async fn values(node: &TestService, key: &str, at: ReadOptions) -> Result<Vec<bytes::Bytes>, Code> {
-        let (found, ..) = node.service.get(&[key], at).await.map_err(|failure| failure.code)?;
+        let found = node.service.get(&[key], at).await.map_err(|failure| failure.code)?.entries;
         Ok(found.into_iter().map(|entry| entry.value).collect())
     }
 

@@ -139,7 +139,7 @@ impl Service {
     ) -> Result<GetResult, Failure> {
         let trace = self.trace(Kind::Get, origin, KeySummary::of_keys(keys));
         let _timer = trace.timer();
-        let result = self.get(keys, at).await.map(|(entries, lsn, epoch)| GetResult { entries, lsn, epoch });
+        let result = self.get(keys, at).await;
         trace.end(result.as_ref().err().map(|f| f.code));
         if let Ok(GetResult { entries, .. }) = &result {
             trace.returned(entries.len());

@@ -68,7 +68,7 @@ impl Service {
         watcher.add(ONLY, range.map(Bytes::from), from)?;
         let (tx, rx) = mpsc::channel(1);
         let service = self.clone();
-        let epoch = self.driver.require_primary().ok().map(|(_, epoch, _)| epoch);
+        let epoch = self.driver.require_primary().ok().map(|leadership| leadership.epoch);
         // The log of a replica may only lag.
         if epoch.is_some() {
             warn_if_beyond(from, store.appended().get());

@@ -24,7 +24,7 @@ pub(super) fn rebuild(
     last: Lsn,
 ) -> Result<Option<Vec<RecordChange>>, Error> {
     let view = store.view();
-    if first <= view.history_floor().0 || first < oldest_readable(store) {
+    if first <= view.history_floor().lsn || first < oldest_readable(store) {
         return Ok(None);
     }
     let mut changes = BTreeMap::new();

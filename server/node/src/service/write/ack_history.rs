@@ -39,6 +39,15 @@ struct EarlyAcks {
     has_ended: bool,
 }
 
+/// The time in which acknowledged writes were at risk that a failover has then lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct LostAcks {
+    /// The earliest time at which one of them can have been acknowledged.
+    pub(crate) since: CommitTs,
+    /// When the epoch began that lacks them.
+    pub(crate) until: CommitTs,
+}
+
 impl AckHistory {
     /// Notes each epoch that this node leads, until the future is dropped.
     pub(crate) async fn note_epochs(&self, driver: &Driver) {
@@ -91,12 +100,14 @@ impl AckHistory {
         if store.tree().applied().epoch > epoch { Lsn::ZERO } else { lsn }
     }
 
-    /// If a later epoch has removed acknowledged writes, returns the earliest time of their acknowledgement, and when it began.
-    pub(crate) fn lost(&self, store: &Store) -> Option<(CommitTs, CommitTs)> {
+    /// Says when writes were at risk that this node has acknowledged, if a later epoch has removed them.
+    pub(crate) fn lost(&self, store: &Store) -> Option<LostAcks> {
         let EpochLsn { epoch, lsn } = self.early.lock().last;
-        let (_, start) = store.tree().epoch_history().into_iter().find(|(later, _)| *later > epoch)?;
-        let (_, began) = store.tree().epoch_start_after(start.prev()).filter(|_| start <= lsn)?;
-        Some((self.unacknowledged_at(start)?, began))
+        let later = store.tree().epoch_history().into_iter().find(|later| later.epoch > epoch)?;
+        if later.lsn > lsn {
+            return None;
+        }
+        Some(LostAcks { since: self.unacknowledged_at(later.lsn)?, until: later.ts })
     }
 
     /// Samples the last acknowledged LSN together with the current time. Call it regularly.
@@ -116,7 +127,8 @@ impl AckHistory {
     /// Returns a time before which neither this write nor a later one was acknowledged.
     pub(crate) fn earliest(&self, store: &Store, write: Position) -> CommitTs {
         // Any later primary may have acknowledged a retry of the write.
-        let later: Vec<_> = store.tree().epoch_history().iter().map(|(e, _)| *e).filter(|e| *e > write.epoch).collect();
+        let later: Vec<_> =
+            store.tree().epoch_history().iter().map(|start| start.epoch).filter(|e| *e > write.epoch).collect();
         if !self.has_led(write.epoch) || !later.iter().all(|epoch| self.has_led(*epoch)) {
             return write.ts;
         }

@@ -249,7 +249,7 @@ fn acknowledged(driver: &Driver, acks: &AckHistory, write: AppendedWrite, level:
 /// Checks that the log still contains this record. If another node became the primary, the watermark may have
 /// reached this LSN with a different record.
 fn is_in_log(driver: &Driver, write: &AppendedWrite) -> bool {
-    if driver.require_primary().is_ok_and(|(_, now, _)| now == write.epoch) {
+    if driver.require_primary().is_ok_and(|now| now.epoch == write.epoch) {
         return true;
     }
     let Ok(store) = driver.require_store() else { return false };

@@ -17,7 +17,7 @@ use super::session;
 use crate::config::Config;
 use crate::limits::Limit;
 use crate::net::{IncompleteRequests, MemoryReservation};
-use crate::service::{Code, Failure, RetryClass, RoleChecks, Service};
+use crate::service::{Code, Failure, Leadership, RetryClass, RoleChecks, Service};
 
 /// Minimum of the limit for the total size of unacknowledged writes, in bytes. Several large writes must fit. Further writes
 /// are rejected, not queued.
@@ -298,7 +298,7 @@ impl Service {
             // Otherwise the next primary might never catch up.
             return Err(Failure::not_ready("the primary waits until the next one has caught up; try again shortly"));
         }
-        let (store, epoch, _) = self.driver.require_primary()?;
+        let Leadership { store, epoch, .. } = self.driver.require_primary()?;
         Ok(WritableStore { store, epoch })
     }
 }
@@ -312,7 +312,7 @@ async fn until_replicas_allow(driver: &Driver, epoch: Epoch, bytes: usize) -> Re
         let text = "the replicas are behind, and max_lag holds back writes until they have caught up; try again later";
         return Err(overloaded(text));
     }
-    let (_, now, _) = driver.require_primary()?;
+    let Leadership { epoch: now, .. } = driver.require_primary()?;
     if now == epoch { Ok(()) } else { Err(Failure::epoch_ended()) }
 }
 

@@ -19,7 +19,7 @@ use super::acknowledge::indeterminate_failure;
 use super::admit::{HOLD_MAX, overloaded};
 use super::backlog::ArchiveBacklog;
 use crate::limits::Limit;
-use crate::service::{Code, Failure, RetryClass, RoleChecks};
+use crate::service::{Code, Failure, Leadership, RetryClass, RoleChecks};
 
 /// Maximum number of writes that wait for the archive. They are committed, so they must not keep others from writing.
 const ARCHIVE_WAITS_MAX: usize = 4096;
@@ -216,7 +216,7 @@ impl ArchiveGate {
         if self.state() == ArchiveState::Off {
             return Err(Failure::new(Code::NoRepository, RetryClass::NeverRetry, "no repository is configured"));
         }
-        let (store, _, _) = driver.require_primary()?;
+        let Leadership { store, .. } = driver.require_primary()?;
         let target = acks.last(store);
         if let Ok(Ok(at)) = tokio::time::timeout(timeout, self.until_restorable(target)).await {
             return Ok(at);

@@ -233,7 +233,7 @@ mod tests {
         drop(stall);
         assert!(futures::future::try_join_all(writes).await.unwrap().iter().all(Result::is_ok));
         assert_eq!(node.fs.class_count(OpClass::Read) - reads, 74);
-        let (found, ..) = node.service.get(&keys, ReadOptions::default()).await.unwrap();
+        let found = node.service.get(&keys, ReadOptions::default()).await.unwrap().entries;
         assert_eq!(found.iter().filter(|entry| entry.value == "new").count(), 74);
         assert_eq!(node.service.writes.fetch_pool.memory.available_permits(), BYTES_MAX);
     }

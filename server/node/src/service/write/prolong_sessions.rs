@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use mainstay_engine::batch::{Batch, Keyspace};
-use mainstay_engine::store::{Newest, Store, WriteId};
+use mainstay_engine::store::{Newest, RenewedSession, Store, WriteId};
 use mainstay_engine::value::Value;
 use mainstay_engine::{CommitTs, Epoch, Error};
 use mainstay_tasks::block_in_place;
@@ -57,7 +57,7 @@ impl Service {
 fn renew(newest: &Newest, first: u64, expiry: CommitTs) -> Result<(Option<Batch>, Option<u64>), Error> {
     let mut batch = Batch::new();
     let sessions = newest.renew_sessions(first, RECORD_SESSIONS, expiry, &mut batch)?;
-    for &(session, written) in &sessions {
+    for &RenewedSession { session, written } in &sessions {
         let key = results_key(session);
         // Older results belong to an earlier write of the session.
         if let Some(found) = newest.get(Keyspace::SYSTEM, &key)?.filter(|found| found.lsn >= written) {
@@ -68,7 +68,7 @@ fn renew(newest: &Newest, first: u64, expiry: CommitTs) -> Result<(Option<Batch>
             )?;
         }
     }
-    Ok(((!batch.is_empty()).then_some(batch), sessions.last().and_then(|(last, _)| last.checked_add(1))))
+    Ok(((!batch.is_empty()).then_some(batch), sessions.last().and_then(|last| last.session.checked_add(1))))
 }
 
 #[cfg(test)]

@@ -230,7 +230,7 @@ mod tests {
 
     /// Returns whether the ranges hold, and the steps that other writes wait for. `between` runs before the check takes the lock.
     async fn check(node: &TestService, ranges: &[ScannedRange], between: impl Future) -> (Result<bool, Failure>, u64) {
-        let (store, epoch, _) = node.driver.require_primary().unwrap();
+        let crate::service::Leadership { store, epoch, .. } = node.driver.require_primary().unwrap();
         let mut checker = RangeChecker::prepare(store, epoch, &commit(ranges, WriteId::default())).unwrap();
         between.await;
         let checked = store.transact(WriteId::default(), epoch, |newest| {

@@ -27,7 +27,7 @@ fn an_isolated_primary_rejects_reads_that_could_be_stale() {
         let waiting = read(false);
         w.process(old).resume();
         assert!(matches!(waiting.await.unwrap().unwrap_err().code, Code::NotReady | Code::NotPrimary));
-        assert!(read(true).await.unwrap().unwrap().0.is_empty());
+        assert!(read(true).await.unwrap().unwrap().entries.is_empty());
         w.set_cut_off(&[old], false);
         w.check(&EAST, 0).await;
     });

@@ -43,7 +43,7 @@ async fn write_until(w: &Arc<World>, primary: u64, is_done: impl Fn() -> bool) -
 }
 
 fn log_bytes(w: &World, n: u64) -> u64 {
-    w.store(n).log().disk_usage().0
+    w.store(n).log().disk_usage().bytes
 }
 
 fn has_log_after(w: &World, n: u64, lsn: Lsn) -> bool {

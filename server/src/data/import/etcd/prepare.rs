@@ -33,7 +33,7 @@ pub(super) fn run(global: &GlobalArgs, dir: &Path, revision: u64) -> anyhow::Res
     let identity = Identity { cluster, timeline: TimelineId(random()) };
     let end_of_etcd = Position { lsn: Lsn(revision), ..Position::default() };
     let store = Builder::create_incomplete(env.clone(), dir, &Options::default(), end_of_etcd)?;
-    let (_, first) = store.finish(identity, TimelineId(random()), Epoch(1), Lsn(revision))?;
+    let first = store.finish(identity, TimelineId(random()), Epoch(1), Lsn(revision))?.first;
     let text = format!(
         "prepared {data}: etcd is at revision {revision}, and the new cluster starts at {}\n\
          run it with `mainstay server --data {data}`, add the other nodes with --join, and import without --prepare",

@@ -23,7 +23,7 @@ impl From<InputError> for Refusal {
     fn from(error: InputError) -> Self {
         let line = error.line;
         let error = error.explain("");
-        let advice = crate::failure::classify(&error).1.unwrap_or_default();
+        let advice = crate::failure::classify(&error).next.unwrap_or_default();
         Self { line, what: format!("{error:#} {advice}") }
     }
 }

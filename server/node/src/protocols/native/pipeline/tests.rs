@@ -65,7 +65,7 @@ async fn the_reply_to_a_put_is_in_the_next_message_and_is_timed_until_it_is_sent
     client.send([put()]);
     work();
     let settled = ReadOptions { settled: true, ..ReadOptions::default() };
-    assert_eq!(node.service.get(&["new"], settled).await.unwrap().0.len(), 1);
+    assert_eq!(node.service.get(&["new"], settled).await.unwrap().entries.len(), 1);
     work();
     let timed = || node.service.metrics().durations(Call::Write) != Default::default();
     assert!(!timed(), "the reply is not sent yet");
