@@ -49,8 +49,9 @@ pub enum Room {
 pub struct SpaceStats {
     /// What is waiting for disk space.
     pub room: Room,
-    /// Free space in bytes. If the log or the tables are on a separate file system, the lowest value.
-    pub free_bytes: u64,
+    /// Free space in bytes. If the log or the tables are on a separate file system, the lowest value. `None` if no file system
+    /// reports it.
+    pub free_bytes: Option<u64>,
     /// How often work was refused for lack of space since the store was opened.
     pub refusals: u64,
 }
@@ -169,7 +170,11 @@ impl SpaceBudget {
 
     /// Returns the free bytes at `dir`. If they are unknown, assumes enough: writing will report a full disk.
     fn free_at(&self, dir: &Path) -> u64 {
-        self.fs.free_bytes(dir).or_else(|_| self.fs.free_bytes(&self.dir)).unwrap_or(u64::MAX)
+        self.known_free_at(dir).unwrap_or(u64::MAX)
+    }
+
+    fn known_free_at(&self, dir: &Path) -> Option<u64> {
+        self.fs.free_bytes(dir).or_else(|_| self.fs.free_bytes(&self.dir)).ok()
     }
 
     fn wait(&self, space_use: SpaceUse) -> &Wait {
@@ -431,7 +436,7 @@ impl SpaceBudget {
         let room = self.room(stuck);
         let refusals = self.refusals.load(Ordering::Relaxed);
         let places = [&self.dir, &self.tables_dir, &self.log_dir];
-        let free_bytes = places.map(|dir| self.free_at(dir)).into_iter().min().unwrap_or(u64::MAX);
+        let free_bytes = places.into_iter().filter_map(|dir| self.known_free_at(dir)).min();
         SpaceStats { room, free_bytes, refusals }
     }
 }
@@ -446,8 +451,8 @@ impl SpaceStats {
             Room::FlushWaits => "compaction and flushes are waiting",
             Room::WritesRefused => "writes that add data are rejected, reads and deletes continue",
         };
-        let free = crate::error::bytes(self.free_bytes);
-        Some(format!("the disk is almost full ({free} free): {what}; free some space, and work resumes by itself"))
+        let free = self.free_bytes.map(|bytes| format!(" ({} free)", crate::error::bytes(bytes))).unwrap_or_default();
+        Some(format!("the disk is almost full{free}: {what}; free some space, and work resumes by itself"))
     }
 }
 

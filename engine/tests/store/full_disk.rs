@@ -208,7 +208,7 @@ fn compaction_stops_first_then_flushes_then_writes() {
     let mut flushes_when_compaction_waited = 0;
     while *seen.last().unwrap() != Room::WritesRefused {
         // Other programs fill the disk a little faster than the store.
-        let free = world.store().stats().space.free_bytes;
+        let free = world.store().stats().space.free_bytes.unwrap();
         let take = world.others + free.saturating_sub(70 << 10).max(512).min(free);
         world.others_take(take);
         let before = world.store().stats().tree.flushes;
@@ -422,14 +422,14 @@ fn free_space_is_measured_for_each_file_system() {
         }
     };
     assert!(matches!(&refused, Error::DiskFull { path, .. } if path == Path::new("/data/log")), "{refused}");
-    assert_eq!((world.room(), world.store().stats().space.free_bytes), (Room::WritesRefused, 5 << 10));
+    assert_eq!((world.room(), world.store().stats().space.free_bytes), (Room::WritesRefused, Some(5 << 10)));
     world.fs.set_room(Path::new("/data/log"), plenty);
     world.write().unwrap();
     world.maintain();
     assert_eq!(world.room(), Room::Enough);
     world.fs.set_room(Path::new("/data/tables"), 1 << 10);
     world.fill("the tables' disk is full");
-    assert_eq!((world.room(), world.store().stats().space.free_bytes), (Room::WritesRefused, 1 << 10));
+    assert_eq!((world.room(), world.store().stats().space.free_bytes), (Room::WritesRefused, Some(1 << 10)));
     let refused = world.write().unwrap_err();
     assert!(matches!(&refused, Error::DiskFull { path, .. } if path == Path::new("/data/tables")), "{refused}");
     world.fs.set_room(Path::new("/data/tables"), plenty);

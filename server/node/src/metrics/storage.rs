@@ -39,7 +39,7 @@ impl StorageFacts {
         let disk = statvfs(store.dir()).ok().filter(|d| d.f_blocks > 0);
         if let Some(d) = &disk {
             // Other programs may have written since the store looked.
-            stats.space.free_bytes = d.f_bavail.saturating_mul(d.f_frsize);
+            stats.space.free_bytes = Some(d.f_bavail.saturating_mul(d.f_frsize));
         }
         // As in the percentage of `df`, blocks that are reserved for root are neither used nor free.
         let disk_bytes =
@@ -66,16 +66,19 @@ impl StorageFacts {
     /// Returns the space on the disk of the data directory.
     #[must_use]
     pub fn disk(&self) -> DiskUsage {
-        let free = self.stats.space.free_bytes;
+        // A disk of unknown size never counts as filling up.
+        let free = self.stats.space.free_bytes.unwrap_or(u64::MAX);
         DiskUsage { free, size: self.disk_bytes.unwrap_or(0).max(free), refuses_writes: self.refuses_writes() }
     }
 
     pub(super) fn add(&self, m: &mut SampleWriter<'_>) {
         let s = &self.stats;
         let tree = &self.stats.tree;
-        m.gauge("disk_free_bytes", "Free space on the disk of the data directory", {
-            (s.space.free_bytes != u64::MAX).then_some(s.space.free_bytes as f64)
-        });
+        m.gauge(
+            "disk_free_bytes",
+            "Free space on the disk of the data directory",
+            s.space.free_bytes.map(|bytes| bytes as f64),
+        );
         m.gauge(
             "disk_size_bytes",
             "Used and free space on the disk of the data directory",

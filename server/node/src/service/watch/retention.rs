@@ -56,7 +56,8 @@ fn last_unneeded(store: &Store, window: Duration) -> Lsn {
     let since = store.time().0.saturating_sub(u64::try_from(window.as_micros()).unwrap_or(u64::MAX));
     let old = store.view_at_time(CommitTs(since)).map_or_else(|_| store.tree().history_floor(), |view| view.lsn());
     // A slot that reaches the limit loses all its log at once, so stay clear of it.
-    let bytes_max = (store.log().lag_bytes_max() / 4 * 3).min(space.free_bytes / 4);
+    let by_slot = store.log().lag_bytes_max() / 4 * 3;
+    let bytes_max = space.free_bytes.map_or(by_slot, |free| by_slot.min(free / 4));
     first_within(store.log(), old, applied, bytes_max)
 }
 
