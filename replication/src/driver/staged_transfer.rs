@@ -2,6 +2,14 @@
 //!
 //! The new data is staged beside the old. Installing it moves the old data out and the new in, in steps that continue
 //! after a crash.
+//!
+//! | the node | restarts | the transfer is installed by |
+//! |---|---|---|
+//! | was empty, and has received all tables | no | the main loop in `run.rs`, which then opens the store |
+//! | has data, or has left tables in a repository, or has crashed meanwhile | yes | [`install_transfer`] at the next start |
+//!
+//! The server calls [`install_transfer`] before it creates the driver, because the installed data decides which file system the driver
+//! needs. `Driver::new` repeats the call, so that no driver can run beside a complete transfer.
 
 use std::path::{Path, PathBuf};
 

@@ -75,7 +75,7 @@ impl OfferedBase {
     /// Why this node cannot use the base backup.
     pub async fn attach(&self, env: &Env, dir: &Path, tables: &[TableFile]) -> StepResult<RemoteTables> {
         let tables: Vec<_> = tables.iter().map(TableRef::from).collect();
-        // Neither cancels the other, so that the pin is released.
+        // An error of the reads must not cancel `create_point` before it has released its pin. After a timeout, the pin expires.
         let (kept, entries) = tokio::join!(self.step(self.create_point()), self.ends(&tables));
         let NodeRestorePoint { repository, name } = &self.point;
         // Without the restore point, a prune could delete the tables that the list names.

@@ -3,6 +3,7 @@
 //! | term | meaning |
 //! |---|---|
 //! | compaction | Any change of the tables other than a flush: a deletion of whole tables, a move of one table, or a merge |
+//! | base level | The uppermost level below level 0 that should have tables. Level 0 is merged into it |
 //! | plan | The next compaction, as the picker has chosen it |
 //! | merge | A compaction that reads its *inputs*, and replaces them with new tables, its *outputs*. Only one runs at a time |
 //! | part | The share of a merge in one range of keys. One thread at a time works on it. RocksDB calls it a subcompaction |

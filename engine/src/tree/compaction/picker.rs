@@ -30,7 +30,7 @@ use super::level0;
 /// A level that exceeds its target by more than this factor goes before level 0, however many tables wait there. Each merge of
 /// level 0 rewrites the whole base level. If that kept growing, a backlog would get ever more expensive, and might never end.
 const LEVEL0_SCORE_MAX: f64 = 2.0;
-/// A table above the deepest level is merged early if at least 1/2 of its entries are deletes.
+/// A table below level 0 is merged early if at least 1/2 of its entries are deletes.
 const DELETES_DIVISOR: u64 = 2;
 /// An early merge of a table with many deletes may read at most this many entries per delete.
 const ENTRIES_PER_DELETE: u64 = 32;

@@ -2,7 +2,7 @@
 //!
 //! The compaction thread calls `start_or_continue`. Without a running merge, that asks the picker, and `start_plan` deletes or moves
 //! tables at once, or starts a merge. Then `continue_merge` takes a part, `work_on_part` does a step of it, and `finish_merge`
-//! installs the outputs after the last part. Helper threads only call `work_on_part`.
+//! installs the outputs after the last part. Helper threads call `help_step`, which only checks the room and works on a part.
 //!
 //! No lock is held during a step, so other threads can work on other parts. If the merge is canceled meanwhile, the results of its
 //! parts are discarded. When all parts are merged, the outputs are synced, then the manifest is changed, then the inputs are released.
@@ -53,8 +53,8 @@ impl Tree {
 
     /// Merges about one megabyte of a part of the running merge. Returns `Idle` if there is no part to work on.
     ///
-    /// Helper threads call this. They never start or finish a merge, and leave the last part to the thread that calls
-    /// [`Tree::compact_step`]: a helper may get little processor time, and others must not have to wait for it.
+    /// Helper threads call this. They never start or finish a merge. While the thread that calls [`Tree::compact_step`] waits for
+    /// a part, they leave the last one to it: a helper may get little processor time, and others must not have to wait for that.
     ///
     /// # Errors
     /// As [`Tree::compact_step`].

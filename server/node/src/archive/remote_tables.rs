@@ -78,7 +78,8 @@ impl TableSource for RepositoryTables {
     }
 
     fn base_to_offer(&self, store: &Store) -> Option<u128> {
-        // Every restore notes its base backup in the record of the recovery. That record is replicated, so a later primary has it, too.
+        // A restore notes its base backup in the record of the recovery, if other nodes can read its tables. That record is replicated,
+        // so a later primary has it, too.
         let recovery = begun_recovery(store)?;
         let age = Duration::from_micros(self.host.now_us().saturating_sub(recovery.ended_us));
         recovery.restored_base.filter(|_| age < OFFER_FOR).map(|base| base.0)
