@@ -281,6 +281,7 @@ mod tests {
             ..StatusResponse::default()
         };
         let mut storage = StorageFacts::default();
+        storage.stats.space.free_bytes = Some(1);
         storage.disk_bytes = Some(1);
         storage.scrub_age = Some(Duration::ZERO);
         let metrics = Metrics::default();

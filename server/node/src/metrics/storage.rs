@@ -22,7 +22,7 @@ pub struct DiskUsage {
 /// What the storage metrics are made of.
 #[derive(Clone, Debug, Default)]
 pub struct StorageFacts {
-    stats: StoreStats,
+    pub(super) stats: StoreStats,
     log_bytes: u64,
     /// Time since the last scrub ended that could read every file.
     pub(super) scrub_age: Option<Duration>,
