@@ -10,7 +10,7 @@ mod data;
 mod drill;
 mod failure;
 mod help;
-mod incomplete;
+mod incomplete_output;
 mod init;
 mod inspect;
 mod link;
@@ -242,7 +242,8 @@ pub fn main() -> ExitCode {
     let is_export = matches!(cli.command, Command::Export(_))
         || matches!(&cli.command, Command::Cluster(cluster) if cluster.is_export());
     let running = Box::pin(run(cli));
-    let result = if is_export { runtime.block_on(incomplete::guard(running)) } else { runtime.block_on(running) };
+    let result =
+        if is_export { runtime.block_on(incomplete_output::guard(running)) } else { runtime.block_on(running) };
     // Do not wait for a thread that is blocked reading stdin.
     runtime.shutdown_background();
     match result {
@@ -255,8 +256,8 @@ pub fn main() -> ExitCode {
 fn explain(e: &clap::Error) -> ExitCode {
     let format = if wants_json() { OutputFormat::Json } else { OutputFormat::Table };
     let args: Vec<_> = std::env::args_os().skip(1).map(|arg| arg.to_string_lossy().into_owned()).collect();
-    if e.use_stderr() && incomplete::prints_keys(&args) {
-        incomplete::mark_output();
+    if e.use_stderr() && incomplete_output::prints_keys(&args) {
+        incomplete_output::mark_output();
     }
     if let Some(hint) = usage_advice::hint(e, &args) {
         return failure::report(&hint.into(), format);

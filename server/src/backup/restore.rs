@@ -223,7 +223,7 @@ pub(crate) async fn run(global: &GlobalArgs, args: RestoreArgs) -> anyhow::Resul
     let prints_keys = args.prefix.is_some();
     let done = choose_directory_and_restore(global, args).await;
     if done.is_err() && prints_keys {
-        crate::incomplete::mark_output_in_time().await;
+        crate::incomplete_output::mark_output_in_time().await;
     }
     done
 }

@@ -17,7 +17,7 @@ use serde::Serialize;
 use crate::data::export::Line;
 use crate::data::import::LostWrite;
 use crate::failure::{Hint, usage};
-use crate::incomplete::RecordOutput;
+use crate::incomplete_output::RecordOutput;
 use crate::observe::status::ask;
 use crate::{GlobalArgs, connect, output};
 

@@ -14,7 +14,7 @@ use super::get::ReadArgs;
 use super::import::LostWrite;
 use super::keys::PrefixArgs;
 use super::past::{Past, PastArgs, PastKeys};
-use crate::incomplete::RecordOutput;
+use crate::incomplete_output::RecordOutput;
 use crate::progress::Progress;
 use crate::{GlobalArgs, output};
 

@@ -15,7 +15,7 @@ use mainstay_tasks::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 use crate::data::export::Line;
-use crate::incomplete::RecordOutput;
+use crate::incomplete_output::RecordOutput;
 use crate::output;
 
 /// Restores the keys of a plan with a prefix, prints them, and removes the restored data. Returns the plan that succeeded.

@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::error::InputError;
 use super::lines::LineReader;
 use super::record::{FIELDS, ParsedLine, check, resembled, unit_of};
-use crate::incomplete;
+use crate::incomplete_output;
 
 const MAP_ADVICE: &str = "if the file is one object that maps keys to values, use \
                           `jq -c 'to_entries[] | (.value | values) |= tostring' FILE | mainstay import -`";
@@ -81,7 +81,7 @@ impl JsonReader {
     fn explain_object(self, text: &str, what: &str) -> Option<String> {
         let object: serde_json::Map<String, Value> = serde_json::from_str(text).ok()?;
         let is_record = object.keys().any(|name| FIELDS.iter().any(|field| field.eq_ignore_ascii_case(name)));
-        if self == Self::Start && !is_record && !object.is_empty() && !incomplete::is_mark(text) {
+        if self == Self::Start && !is_record && !object.is_empty() && !incomplete_output::is_mark(text) {
             return Some(format!("{what}; {MAP_ADVICE}"));
         }
         let each = if matches!(self, Self::Array(_)) { ".[] | " } else { "" };
@@ -124,7 +124,7 @@ fn advance_to_element(lines: &mut LineReader, is_first: bool) -> Result<(), Stri
 fn parse(text: &str, first_line: u64) -> Result<ParsedLine, String> {
     match text.trim() {
         "null" => return Err("the line is null, not an object with \"key\" and \"value\"".to_owned()),
-        text if incomplete::is_mark(text) => {
+        text if incomplete_output::is_mark(text) => {
             return Err("the export or the restore that printed this input has failed, so keys are missing".to_owned());
         }
         // Serde would take the elements for the fields of a record.
