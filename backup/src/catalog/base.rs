@@ -9,7 +9,7 @@ use mainstay_engine::{ClusterId, CommitTs, Epoch, Lsn, Position, TimelineId};
 use serde::Serialize;
 use ulid::Ulid;
 
-use super::PARALLEL_READS;
+use super::{CatalogProblem, PARALLEL_READS};
 use crate::error::{Error, Result};
 use crate::names::{ContentHash, ObjectName};
 use crate::repository::access::Access;
@@ -138,7 +138,7 @@ pub(super) async fn read_summaries(
     cluster: ClusterId,
     listed: Vec<ListedObject>,
     documents: &DocumentCache,
-    problems: &mut Vec<String>,
+    problems: &mut Vec<CatalogProblem>,
 ) -> Result<Vec<BaseSummary>> {
     let parallel = parallel_reads(listed.iter().map(|l| l.bytes));
     let read = |l: ListedObject| async move { (l.name, documents.read_summary(access, l).await) };
@@ -147,12 +147,15 @@ pub(super) async fn read_summaries(
     while let Some((name, result)) = read.next().await {
         match result {
             Ok(base) if base.cluster == cluster && ObjectName::Base(base.id) == name => bases.push(base),
-            Ok(_) => problems.push(format!("{name} belongs to another cluster or base backup and is ignored")),
+            Ok(_) => {
+                let text = format!("{name} belongs to another cluster or base backup and is ignored");
+                problems.push(CatalogProblem::of(name, text));
+            }
             // A prune has deleted it since the listing.
             Err(e) if e.is_not_found() => {}
             // A damaged base backup must not prevent a restore from another one.
             Err(e) if e.is_frozen() || matches!(e, Error::Damaged { .. } | Error::NewerFormat { .. }) => {
-                problems.push(format!("{e}; it is ignored"))
+                problems.push(CatalogProblem::ignoring(Some(name), &e));
             }
             Err(e) => return Err(e),
         }

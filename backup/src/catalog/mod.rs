@@ -373,6 +373,26 @@ impl Listings {
     }
 }
 
+/// Something in the repository that a reader does without.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CatalogProblem {
+    /// The object that is missing or unusable, if the problem is about one.
+    pub object: Option<ObjectName>,
+    /// What is ignored and why, for users.
+    pub text: String,
+}
+
+impl CatalogProblem {
+    pub(crate) const fn of(object: ObjectName, text: String) -> Self {
+        Self { object: Some(object), text }
+    }
+
+    /// Describes a document that is ignored because reading it has failed.
+    pub(crate) fn ignoring(object: Option<ObjectName>, error: &Error) -> Self {
+        Self { object, text: format!("{error}; it is ignored") }
+    }
+}
+
 /// The documents of a repository, and the log objects that were listed.
 #[derive(Clone, Debug)]
 pub struct Catalog {
@@ -390,8 +410,8 @@ pub struct Catalog {
     pub written: BTreeMap<ObjectName, u64>,
     /// The record of the owner, if its fence orders all timelines.
     pub(crate) owner: Option<OwnerDoc>,
-    /// What was ignored and why, such as damaged base backups. Written for users.
-    pub problems: Vec<String>,
+    /// What was ignored and why, such as damaged base backups.
+    pub problems: Vec<CatalogProblem>,
     /// What was left out, if only the recent part of the repository was read.
     pub(crate) unread: Option<UnreadDocuments>,
 }
@@ -458,7 +478,7 @@ impl Catalog {
         let Listings { timelines, epochs, bases, unknown } = listings;
         let mut problems = Vec::new();
         if !unknown.is_empty() {
-            problems.push(unknown.to_string());
+            problems.push(CatalogProblem { object: None, text: unknown.to_string() });
         }
         let written = timelines.iter().chain(&epochs).chain(&bases).map(|l| (l.name, l.written_us)).collect();
         let reads: Vec<_> =
@@ -584,7 +604,7 @@ impl Repository {
         let mut problems = Vec::new();
         let mut bases = read_summaries(&access, repo.cluster, listed, &DocumentCache::default(), &mut problems).await?;
         for problem in problems {
-            tracing::warn!(%problem, "skipped a base backup");
+            tracing::warn!(problem = %problem.text, "skipped a base backup");
         }
         bases.sort_by_key(|b| (b.created_us, b.id));
         Ok(bases.iter().map(BaseInfo::from).collect())

@@ -12,7 +12,7 @@ use super::base::read_summaries;
 use super::end::next_base;
 use super::owners::{EarlierTimeline, OwnerDoc, OwnershipState};
 use super::salvage::{LoggedEpoch, logged_epochs, logged_epochs_of};
-use super::{Catalog, Listings, PARALLEL_READS, SkippingRead, owner_of_all, timeline_ids};
+use super::{Catalog, CatalogProblem, Listings, PARALLEL_READS, SkippingRead, owner_of_all, timeline_ids};
 use crate::error::Result;
 use crate::names::{ListingScope, ObjectName};
 use crate::repository::Repository;
@@ -44,7 +44,7 @@ struct NewestBases<'a> {
     listed: Vec<ListedObject>,
     /// The base backups that were read, in order of their names.
     found: Vec<BaseSummary>,
-    problems: Vec<String>,
+    problems: Vec<CatalogProblem>,
 }
 
 impl NewestBases<'_> {

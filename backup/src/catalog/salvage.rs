@@ -7,7 +7,7 @@ use futures::{StreamExt, TryStreamExt, stream, try_join};
 use mainstay_engine::record::{Kind, TimelineStart};
 use mainstay_engine::{Epoch, Lsn, Position, TimelineId};
 
-use super::{Catalog, PARALLEL_READS, SkippingRead, split_object_error, wal_object};
+use super::{Catalog, CatalogProblem, PARALLEL_READS, SkippingRead, split_object_error, wal_object};
 use crate::catalog::log_transfer::{fetch_header, fetch_object};
 use crate::catalog::timeline::read_timeline;
 use crate::error::{Error, Result};
@@ -39,7 +39,7 @@ impl Catalog {
         // The errors of `read` say more.
         let logged = async { Ok(logged_epochs(&access).await) };
         let (SkippingRead { mut catalog, unusable }, logged) = try_join!(Self::read(repository, documents), logged)?;
-        catalog.problems.extend(unusable.iter().map(|e| format!("{e}; it is ignored")));
+        catalog.problems.extend(unusable.iter().map(|e| CatalogProblem::ignoring(e.unusable_object(), e)));
         for LoggedEpoch { timeline, epoch } in logged? {
             if !catalog.archive(timeline).epochs.contains_key(&epoch) {
                 catalog.rebuild_epoch(&access, timeline, epoch).await?;
@@ -58,7 +58,7 @@ impl Catalog {
     fn replace(&mut self, name: ObjectName, timeline: TimelineId, logged_us: Option<u64>, is_there: bool) {
         let written_us = self.written_on(timeline).chain(logged_us).min().unwrap_or_default();
         if self.written.insert(name, written_us).is_none() && !is_there {
-            self.problems.push(format!("{name} is missing; the log objects take its place"));
+            self.problems.push(CatalogProblem::of(name, format!("{name} is missing; the log objects take its place")));
         }
     }
 

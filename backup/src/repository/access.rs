@@ -23,6 +23,7 @@ use super::damage::ReporterState;
 use super::directory::is_listed;
 use super::encryption::{Key, KeyRing, plain_size, stored_range};
 use super::failure::{explain_denial, full_text, kind_of, remedy_of};
+use super::keys::SkippedKeys;
 use super::listing::ListedObject;
 use super::read_retry::ReadRetrier;
 use super::versions::{self, PastBucket};
@@ -116,7 +117,7 @@ pub struct Access {
     /// The store, if it shows the bucket as of an earlier time.
     pub(super) past: Option<Arc<PastBucket>>,
     /// Why the newest document with data keys is not used, if `keys` are from an older one.
-    pub(super) skipped_keys: Option<Arc<str>>,
+    pub(super) skipped_keys: Option<Arc<SkippedKeys>>,
     pub(crate) reporter: Arc<ReporterState>,
     rate_limiter: Option<RateLimiter>,
     transfers: Arc<SharedTransferState>,
@@ -370,8 +371,8 @@ impl Access {
     async fn open(&self, name: &ObjectName, stored: Bytes, total: u64, range: Range<u64>) -> Result<Bytes> {
         let Some(keys) = self.keys_of(name).cloned() else { return Ok(stored) };
         // Readers do without a damaged object where they can. This one proves that the newest data keys are in use.
-        if let Some(why) = self.skipped_keys.as_ref().filter(|_| keys.lack(&stored)) {
-            return Err(Error::NewerKeys { object: name.to_string(), why: why.to_string() });
+        if let Some(SkippedKeys { why, .. }) = self.skipped_keys.as_deref().filter(|_| keys.lack(&stored)) {
+            return Err(Error::NewerKeys { object: name.to_string(), why: why.clone() });
         }
         let name = *name;
         blocking(move || keys.open(&name, stored.into(), total, &range)).await

@@ -30,13 +30,25 @@ fn is_unreadable(e: &Error) -> bool {
 impl Access {
     /// Returns a warning if the data keys are not the newest ones.
     pub(crate) fn key_warning(&self) -> Option<String> {
-        self.skipped_keys.as_ref().map(|why| {
+        self.skipped_keys.as_deref().map(|SkippedKeys { why, .. }| {
             format!(
                 "{why}. This command uses the older data keys, but no node can archive here with this key. If the key was changed, \
                  give the new one; otherwise, delete that object, or give the nodes a new URL"
             )
         })
     }
+
+    /// Returns the document with the newest data keys, if this reader does without it.
+    pub(crate) fn skipped_keys_document(&self) -> Option<ObjectName> {
+        self.skipped_keys.as_ref().map(|skipped| skipped.document)
+    }
+}
+
+/// The newest document with data keys, which a reader cannot use.
+#[derive(Debug)]
+pub(super) struct SkippedKeys {
+    document: ObjectName,
+    pub(super) why: String,
 }
 
 /// The newest document with data keys.
@@ -67,18 +79,17 @@ impl Repository {
             (newest, _) => return Ok(with(newest?.doc)),
         };
         let listed = stored.list_objects(ListingScope::Keys).await?;
-        let (newest, older) = listed.split_last().map_or((None, &[][..]), |(newest, older)| (Some(newest), older));
+        let Some((newest, older)) = listed.split_last() else { return Err(error) };
         // Stray documents follow the real one, however many there are.
         for listed in older.iter().take(OLDER_MAX).rev() {
             match self.read_keys(stored, listed.name, key, cluster).await {
                 Ok(doc) => {
                     let mut access = with(doc);
-                    access.skipped_keys = Some(match (&error, newest) {
-                        (Error::WrongKey { needed, .. }, Some(newest)) => {
-                            format!("{} needs key {needed}", newest.name).into()
-                        }
-                        _ => error.to_string().into(),
-                    });
+                    let why = match &error {
+                        Error::WrongKey { needed, .. } => format!("{} needs key {needed}", newest.name),
+                        error => error.to_string(),
+                    };
+                    access.skipped_keys = Some(SkippedKeys { document: newest.name, why }.into());
                     access.key_warning().iter().for_each(|warning| warn(warning));
                     return Ok(access);
                 }

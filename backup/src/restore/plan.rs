@@ -42,6 +42,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalog::LogSlice;
 use crate::catalog::settings::SettingsRecord;
 use crate::error::{Error, Result};
+use crate::names::ObjectName;
 use crate::plural::counted;
 use crate::repository::Repository;
 use crate::repository::documents::{BaseDoc, TableRef};
@@ -162,6 +163,9 @@ pub struct RestorePlan {
     pub newer_timeline: Option<TimelineId>,
     /// Why this may not be what the user wants, and what was ignored in the repository. Written for users.
     pub problems: Vec<String>,
+    /// For each entry of `problems` that is about a missing or unusable object, that object.
+    #[serde(skip)]
+    pub(crate) problem_objects: BTreeMap<String, ObjectName>,
     /// What else the user should know about the target.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

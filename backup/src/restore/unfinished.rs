@@ -49,6 +49,7 @@ impl<'a> UnfinishedRestore<'a> {
         // Only the download has met the objects that are unusable.
         plan.problems.retain(|problem| !self.plan.problems.contains(problem));
         plan.problems.extend(self.plan.problems);
+        plan.problem_objects.extend(self.plan.problem_objects);
         let start = ReplayStart { manifest: None, position: store.position(), records: 0, slices: plan.slices.clone() };
         let restore = Restore::new(repository, &access, &plan, dir, &destination, options);
         let store = restore.replay(start, |_| Ok(store)).await?.store;

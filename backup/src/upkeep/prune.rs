@@ -216,7 +216,8 @@ impl<'a> Sweep<'a> {
         let logs = access.list_logs().await?.timelines;
         let catalog = Catalog::load_outline(repository, &logs).await?;
         if !catalog.problems.is_empty() {
-            return Err(Error::Unreadable(catalog.problems.join("; ")));
+            let texts: Vec<_> = catalog.problems.iter().map(|problem| problem.text.as_str()).collect();
+            return Err(Error::Unreadable(texts.join("; ")));
         }
         Ok(Self {
             repository,

@@ -8,7 +8,7 @@ use ulid::Ulid;
 use super::{RestorePlan, TargetMatch};
 use crate::catalog::history::{TimelineRange, bases, history};
 use crate::catalog::log_transfer::fetch_end;
-use crate::catalog::{Catalog, LogCoverage, LogSlice};
+use crate::catalog::{Catalog, CatalogProblem, LogCoverage, LogSlice};
 use crate::error::{Error, Result};
 use crate::names::ObjectName;
 use crate::repository::Repository;
@@ -98,7 +98,9 @@ impl Planner {
             // Its document has changed since the catalog was read. A prune may have deleted it.
             ObjectName::Base(id) if self.catalog.bases.iter().any(|base| base.id == id) => {
                 self.catalog.bases.retain(|base| base.id != id);
-                self.catalog.problems.extend((!error.is_not_found()).then(|| format!("{error}; it is ignored")));
+                if !error.is_not_found() {
+                    self.catalog.problems.push(CatalogProblem::ignoring(Some(object), error));
+                }
                 return true;
             }
             _ => return false,
@@ -221,13 +223,23 @@ impl Planner {
         let Route { base, slices } = self.objects_for(&history, lsn).await?;
         self.check_forks(&history.ranges, &base, &slices).await?;
         let unknown = self.catalog.archives.values().map(|a| &a.unknown).filter(|unknown| !unknown.is_empty());
-        let unknown = unknown.map(|unknown| format!("{unknown}; writes after this point may be missing"));
-        let avoided = self.unusable.values().map(|why| format!("{why}; the restore does without it"));
+        let unknown = unknown.map(|unknown| CatalogProblem {
+            object: None,
+            text: format!("{unknown}; writes after this point may be missing"),
+        });
+        let avoided = self
+            .unusable
+            .iter()
+            .map(|(object, why)| CatalogProblem::of(*object, format!("{why}; the restore does without it")));
+        let keys =
+            self.access.key_warning().map(|text| CatalogProblem { object: self.access.skipped_keys_document(), text });
+        let ignored = keys.into_iter().chain(self.catalog.problems.iter().cloned());
         let mut problems = resolved.warnings.clone();
-        let ignored = self.access.key_warning().into_iter().chain(self.catalog.problems.iter().cloned());
-        for problem in ignored.chain(unknown).chain(avoided) {
-            if !problems.contains(&problem) {
-                problems.push(problem);
+        let mut problem_objects = BTreeMap::new();
+        for CatalogProblem { object, text } in ignored.chain(unknown).chain(avoided) {
+            problem_objects.extend(object.map(|object| (text.clone(), object)));
+            if !problems.contains(&text) {
+                problems.push(text);
             }
         }
         let owner = self.catalog.last_writer();
@@ -249,6 +261,7 @@ impl Planner {
             used_lsn: self.catalog.highest_lsn(),
             newer_timeline: self.catalog.newest_timelines().pop().filter(|newest| *newest != timeline),
             problems,
+            problem_objects,
             unusable: self.unusable.iter().map(|(object, why)| (object.to_string(), why.clone())).collect(),
             time_offset_us: None,
             lost_end: None,

@@ -43,7 +43,9 @@ impl PlanRequest<'_> {
         if let Some(LogRange { timeline, first, last }) = lost_after(&plan, &inventory) {
             let epoch = plan.slices.last().map_or(plan.base.at.epoch, |slice| slice.name.epoch);
             let name = ObjectName::Wal(WalName::new(timeline, epoch, first, last));
-            plan.problems.push(format!("{name} is missing: LSN {first}-{last} were archived, and cannot be restored"));
+            let problem = format!("{name} is missing: LSN {first}-{last} were archived, and cannot be restored");
+            plan.problem_objects.insert(problem.clone(), name);
+            plan.problems.push(problem);
         }
         if inventory.lost_entry.is_some() {
             note_unchecked(&mut plan);

@@ -76,8 +76,8 @@ impl Verifier {
         self.report_end(plan);
         // The plan names the documents that it does without. Its other warnings are no damage.
         for problem in plan.problems.iter().filter(|problem| plan.lost_end.as_ref() != Some(problem)) {
-            match problem.split([' ', ':']).find(|word| ObjectName::parse(word).is_some()) {
-                Some(object) => self.report_unusable(object, problem),
+            match plan.problem_objects.get(problem) {
+                Some(object) => self.report_unusable(&object.to_string(), problem),
                 None => self.note_unchecked(problem),
             }
         }
