@@ -108,7 +108,8 @@ fn take_count(node: &NodeProcess, dir: &Path) -> anyhow::Result<u64> {
         .parse()?)
 }
 
-#[tokio::main(flavor = "current_thread")]
+// The worker answers the pings of the node while this thread waits for curl or Valgrind. Otherwise, the node closes the connections.
+#[tokio::main(worker_threads = 1)]
 async fn main() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let ports =
