@@ -52,6 +52,13 @@ impl Place {
         succeed(&[args, &["--endpoints", &self.node.client, "--tls-cert", &certificate]].concat())
     }
 
+    /// Asserts that `status` with the certificate of a user fails, and gives this advice.
+    fn check_status_advice(&self, user: &str, advice: &str) {
+        let certificate = self.certs.join(format!("{user}.crt")).display().to_string();
+        let out = mainstay(&["status", "--endpoints", &self.node.client, "--tls-cert", &certificate]);
+        check_refusal(&out, "the status", 8, &[advice]);
+    }
+
     fn audit(&self) -> Vec<serde_json::Value> {
         let text = std::fs::read_to_string(self.node.data.join("audit.jsonl")).unwrap();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
@@ -95,6 +102,7 @@ async fn a_caller_needs_a_certificate_or_a_token() {
     let builder = Client::builder().endpoints([&place.node.client]).tls(tls(&place.certs.join("alice.crt")));
     let alice = builder.connect().unwrap();
     refused("a certificate without a user", "UNAUTHENTICATED", alice.get("key").await);
+    place.check_status_advice("alice", "pass a certificate with --tls-cert");
     place.run(&["user", "create", "alice", "--role", "read-only"]);
     assert!(alice.get("key").await.unwrap().is_none());
     refused("a write", "PERMISSION_DENIED", alice.put("key", "value").await);
@@ -389,6 +397,8 @@ async fn a_restore_suspends_users_until_they_are_confirmed() {
     assert!(error.to_string().contains("the user is suspended"), "{error}");
     assert_eq!(error.reason(), Some(ErrorReason::UserSuspended));
     assert_eq!(place.client(Some("mainstay_0")).get("key").await.unwrap_err().reason(), None);
+    place.run(&["cert", "create-client", "app", "--dir", place.certs.to_str().unwrap()]);
+    place.check_status_advice("app", "ask an administrator to confirm the users");
     assert!(place.run(&["user", "list"]).contains("suspended"));
     // The write of an administrator does not end the outage.
     place.admin.put("test", "1").await.unwrap();
