@@ -473,6 +473,7 @@ impl<'a> Restore<'a> {
                 let last = store.position();
                 write_atomic(&*fs, &work, STANDBY, NEW_STANDBY)?;
                 store.finish_seed(identity)?;
+                // A standby stays on its timeline, so no record begins a new one.
                 Junction { last, first: last }
             } else {
                 store.finish(identity, parent, epoch, used)?

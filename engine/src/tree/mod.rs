@@ -443,13 +443,13 @@ impl Tree {
         self.version().floor.lsn
     }
 
-    /// Returns the first LSN of each epoch, in ascending order.
+    /// Returns the first record of each epoch, in ascending order.
     #[must_use]
     pub fn epoch_history(&self) -> Vec<EpochStart> {
         lock(&self.applier).epochs.clone()
     }
 
-    /// Returns the LSN and the time of the first record after `lsn` that starts an epoch.
+    /// Returns the first record after `lsn` that starts an epoch.
     #[must_use]
     pub fn epoch_start_after(&self, lsn: Lsn) -> Option<EpochStart> {
         lock(&self.applier).epochs.iter().find(|e| e.lsn > lsn).copied()

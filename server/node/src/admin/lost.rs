@@ -82,8 +82,7 @@ impl Node {
         Ok(rx)
     }
 
-    /// Describes the file at this path, and returns the commit timestamp of its first write. Returns `None` if it contains no
-    /// write, or cannot be found.
+    /// Describes the file at this path. Returns `None` if it contains no write, or cannot be found.
     pub async fn lost_file(&self, path: PathBuf) -> Option<LostWritesFile> {
         let store = Arc::clone(self.driver.require_store().ok()?);
         let read = blocking(move || {
@@ -136,7 +135,7 @@ impl Node {
 }
 
 /// Reads and checks a whole file. Returns `None` if it contains no write. It may contain only the first record of an
-/// epoch that never started. Also returns the commit timestamp of the first write.
+/// epoch that never started.
 fn summarize(store: &Store, file: CutTailFile) -> Option<LostWritesFile> {
     let mut first = CommitTs(0);
     let mut writes = 0;
