@@ -168,7 +168,11 @@ impl WorkerThread {
     /// # Errors
     /// As [`WorkerThread::spawn`].
     pub(crate) fn spawn_for_spare_time(name: &str, wake: Wake, worker: impl Worker + 'static) -> std::io::Result<Self> {
-        Self::spawn_at(name, wake, IDLE, worker)
+        #[cfg(feature = "sim")]
+        if sim::START.get().is_some() {
+            return Self::spawn(name, wake, worker);
+        }
+        Self::spawn(name, wake.clone(), SpareTimeWorker { name: name.to_owned(), wake, worker })
     }
 
     #[expect(clippy::disallowed_methods, reason = "this is the execution seam")]
@@ -214,6 +218,36 @@ impl Drop for WorkerThread {
     }
 }
 
+/// Runs a worker on a second thread, which has the lowest priority and exists only while there is work.
+///
+/// A killed process keeps its ports open until each of its threads has run once more. On a busy machine, a thread with the lowest
+/// priority waits a second for that, and so would the failover. A thread cannot raise its priority again before it sleeps.
+struct SpareTimeWorker<W> {
+    name: String,
+    wake: Wake,
+    worker: W,
+}
+
+impl<W: Worker> Worker for SpareTimeWorker<W> {
+    fn step(&mut self) -> Progress {
+        let builder = std::thread::Builder::new().name(self.name.clone());
+        let work = || {
+            crate::system::lower_priority(IDLE);
+            loop {
+                let progress = self.worker.step();
+                if progress != Progress::Worked || self.wake.stopped() {
+                    return progress;
+                }
+            }
+        };
+        std::thread::scope(|scope| match builder.spawn_scoped(scope, work) {
+            Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            // Nothing depends on work in spare time. The next wake-up tries again.
+            Err(_) => Progress::Idle,
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -240,5 +274,52 @@ mod tests {
         }
         assert!(rx.recv().is_err());
         drop(t);
+    }
+
+    /// Reports the thread of each step, and works on every second one.
+    #[cfg(target_os = "linux")]
+    struct Reporter {
+        steps: mpsc::Sender<Step>,
+        has_work: bool,
+    }
+
+    #[cfg(target_os = "linux")]
+    struct Step {
+        /// The directory of the thread in `/proc`.
+        thread: std::path::PathBuf,
+        niceness: i32,
+    }
+
+    #[cfg(target_os = "linux")]
+    impl Worker for Reporter {
+        fn step(&mut self) -> Progress {
+            let thread = std::path::Path::new("/proc/thread-self").canonicalize().unwrap();
+            let niceness = rustix::process::getpriority_process(None).unwrap();
+            self.steps.send(Step { thread, niceness }).unwrap();
+            self.has_work = !self.has_work;
+            if self.has_work { Progress::Worked } else { Progress::Idle }
+        }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    #[expect(clippy::disallowed_methods, reason = "the test watches real threads")]
+    fn a_thread_with_the_lowest_priority_exists_only_while_it_works() {
+        let (sender, steps) = mpsc::channel();
+        let wake = Wake::new();
+        let worker = Reporter { steps: sender, has_work: false };
+        let _thread = WorkerThread::spawn_for_spare_time("test-helper", wake.clone(), worker).unwrap();
+        for _ in 0..3 {
+            let working = steps.recv().unwrap();
+            let last = steps.recv().unwrap();
+            assert!(working.niceness >= IDLE, "the niceness is {}", working.niceness);
+            assert_eq!(working.thread, last.thread);
+            let deadline = std::time::Instant::now() + Duration::from_secs(60);
+            while last.thread.exists() {
+                assert!(std::time::Instant::now() < deadline, "the thread stays after its work");
+                std::thread::yield_now();
+            }
+            wake.wake();
+        }
     }
 }
