@@ -1,8 +1,13 @@
 //! `incident report` names the cause of each failover. `failing_disk` has the test of a stuck disk.
 
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::Stdio;
+
 use serde_json::Value;
 
-use crate::support::{Cluster, Scratch, Signal, json, succeed, until};
+use crate::support::{Cluster, Scratch, Signal, TestNode, json, succeed, until};
 
 pub(crate) fn failovers(cluster: &Cluster) -> Value {
     json(&["incident", "report", "--since", "1h", "--endpoints", &cluster.endpoint_list()], &[0, 3])["failovers"].take()
@@ -94,4 +99,32 @@ async fn the_report_names_the_cause_of_each_failover() {
     for part in ["## Causes", "**Probable cause:** node", "refuses connections", "## Actions", "## Lessons"] {
         assert!(text.contains(part), "{text}");
     }
+}
+
+/// Returns an output that blocks its writer, and the end that nobody reads.
+fn full_output() -> (OwnedFd, UnixStream) {
+    let (mut writer, reader) = UnixStream::pair().unwrap();
+    writer.set_nonblocking(true).unwrap();
+    while writer.write(&[0]).is_ok() {}
+    writer.set_nonblocking(false).unwrap();
+    (writer.into(), reader)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_report_names_a_crash_if_the_node_leads_again_before_it_says_that_it_is_ready() {
+    let scratch = Scratch::new();
+    // Only a node without `--peers` leads before it is ready.
+    let mut cluster = Cluster { nodes: vec![TestNode::new(&scratch, 1, &[])], certificate: None };
+    cluster.start();
+    let file = cluster.node(1).data.join("events.jsonl");
+    let stored = || async { std::fs::read_to_string(&file).unwrap_or_default() };
+    until("the first events", stored, |events| events.contains("\"started\"") && events.contains("role_changed")).await;
+    cluster.node(1).kill();
+
+    let (output, _unread) = full_output();
+    let mut command = tokio::process::Command::from(cluster.node(1).command());
+    let _node = command.stdout(output).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    until("the new role", stored, |events| events.matches("role_changed").count() > 1).await;
+    let failovers = failovers(&cluster);
+    assert_eq!(failovers[0]["cause"], "killed", "{failovers:#}");
 }

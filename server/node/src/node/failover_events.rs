@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::events::{EventDetails, EventLog, HandOverCause, Kind};
 
-/// Reports if the last process of this node has ended without an orderly stop. Call it before the event `started`.
+/// Reports if the last process of this node has ended without an orderly stop. Call it before the events `started` and `role_changed`.
 pub(super) fn report_crash(events: &EventLog) {
     let kinds = [Kind::Started, Kind::Stopping, Kind::CrashDetected].map(Kind::as_str);
     let last = events.since(0).into_iter().rfind(|e| kinds.contains(&e.event.as_str()));

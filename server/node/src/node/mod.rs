@@ -133,6 +133,10 @@ impl RunningNode<'_> {
         mut tasks: Vec<JoinHandle<()>>,
         announce: impl Fn(LifecycleStage),
     ) -> anyhow::Result<NodeExit> {
+        // The report of an incident blames a crash for the end of the role before it, so no task may report a new role first.
+        if !self.is_restarted {
+            failover_events::report_crash(&self.node.host.events);
+        }
         tasks.extend(self.start_tasks());
         let data_check = self.data_check.clone();
         let new_cluster = self.new_cluster.take();
@@ -247,9 +251,6 @@ impl RunningNode<'_> {
             if !announced && (!expects_to_lead || needs_operator || view.role == RoleName::Primary) {
                 announce(LifecycleStage::Ready);
                 let version = env!("CARGO_PKG_VERSION");
-                if !self.is_restarted {
-                    failover_events::report_crash(events);
-                }
                 events.emit(Kind::Started, format!("the node has started (version {version})"));
                 announced = true;
             }
