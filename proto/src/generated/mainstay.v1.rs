@@ -620,10 +620,10 @@ pub mod kv_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Reads and writes data. Only the primary executes writes and consistent reads. Other nodes reject them with
     /// NOT_PRIMARY and name the primary.
     #[derive(Debug, Clone)]
@@ -645,16 +645,22 @@ pub mod kv_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> KvClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> KvClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             KvClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -697,7 +703,11 @@ pub mod kv_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/Write");
             let mut req = request.into_request();
@@ -712,7 +722,11 @@ pub mod kv_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/Get");
             let mut req = request.into_request();
@@ -723,11 +737,18 @@ pub mod kv_client {
         pub async fn scan(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::ScanPage>>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ScanPage>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/Scan");
             let mut req = request.into_request();
@@ -740,11 +761,18 @@ pub mod kv_client {
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::WatchEvent>>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchEvent>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/Watch");
             let mut req = request.into_request();
@@ -756,26 +784,43 @@ pub mod kv_client {
         pub async fn find_primary(
             &mut self,
             request: impl tonic::IntoRequest<super::FindPrimaryRequest>,
-        ) -> std::result::Result<tonic::Response<super::FindPrimaryResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::FindPrimaryResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/FindPrimary");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Kv/FindPrimary",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Kv", "FindPrimary"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Kv", "FindPrimary"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the changes of keys, from new to old, as far as the primary still has them.
         pub async fn history(
             &mut self,
             request: impl tonic::IntoRequest<super::HistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::HistoryResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::HistoryResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/History");
             let mut req = request.into_request();
@@ -791,7 +836,11 @@ pub mod kv_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/Usage");
             let mut req = request.into_request();
@@ -806,9 +855,15 @@ pub mod kv_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/GrantLease");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Kv/GrantLease",
+            );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Kv", "GrantLease"));
             self.inner.unary(req, path, codec).await
@@ -821,11 +876,18 @@ pub mod kv_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/KeepLeaseAlive");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Kv/KeepLeaseAlive",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Kv", "KeepLeaseAlive"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Kv", "KeepLeaseAlive"));
             self.inner.unary(req, path, codec).await
         }
         /// Ends a lease now. Returns when its keys are deleted, also if the lease had already ended. The caller must be
@@ -833,15 +895,25 @@ pub mod kv_client {
         pub async fn revoke_lease(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeLeaseRequest>,
-        ) -> std::result::Result<tonic::Response<super::RevokeLeaseResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RevokeLeaseResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/RevokeLease");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Kv/RevokeLease",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Kv", "RevokeLease"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Kv", "RevokeLease"));
             self.inner.unary(req, path, codec).await
         }
         /// Executes writes and reads like `Write` and `Get`, but all on one stream, which is much faster than a call for each.
@@ -849,11 +921,18 @@ pub mod kv_client {
         pub async fn pipeline(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Requests>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::Replies>>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Replies>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Kv/Pipeline");
             let mut req = request.into_streaming_request();
@@ -870,7 +949,7 @@ pub mod kv_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with KvServer.
@@ -887,7 +966,9 @@ pub mod kv_server {
             request: tonic::Request<super::GetRequest>,
         ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
         /// Server streaming response type for the Scan method.
-        type ScanStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::ScanPage, tonic::Status>>
+        type ScanStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ScanPage, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Reads a range at one position and streams the entries in pages, in key order.
@@ -896,7 +977,9 @@ pub mod kv_server {
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
         /// Server streaming response type for the Watch method.
-        type WatchStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::WatchEvent, tonic::Status>>
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchEvent, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Streams committed changes in LSN order, first past ones and then new ones. The stream ends with an error if the
@@ -911,7 +994,10 @@ pub mod kv_server {
         async fn find_primary(
             &self,
             request: tonic::Request<super::FindPrimaryRequest>,
-        ) -> std::result::Result<tonic::Response<super::FindPrimaryResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::FindPrimaryResponse>,
+            tonic::Status,
+        >;
         /// Returns the changes of keys, from new to old, as far as the primary still has them.
         async fn history(
             &self,
@@ -938,9 +1024,14 @@ pub mod kv_server {
         async fn revoke_lease(
             &self,
             request: tonic::Request<super::RevokeLeaseRequest>,
-        ) -> std::result::Result<tonic::Response<super::RevokeLeaseResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RevokeLeaseResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Pipeline method.
-        type PipelineStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::Replies, tonic::Status>>
+        type PipelineStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::Replies, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Executes writes and reads like `Write` and `Get`, but all on one stream, which is much faster than a call for each.
@@ -973,7 +1064,10 @@ pub mod kv_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -1017,7 +1111,10 @@ pub mod kv_server {
         type Response = http::Response<tonic::body::Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
@@ -1025,12 +1122,21 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/Write" => {
                     #[allow(non_camel_case_types)]
                     struct WriteSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::WriteRequest> for WriteSvc<T> {
+                    impl<T: Kv> tonic::server::UnaryService<super::WriteRequest>
+                    for WriteSvc<T> {
                         type Response = super::WriteResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::WriteRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WriteRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::write(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::write(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1043,8 +1149,14 @@ pub mod kv_server {
                         let method = WriteSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -1053,12 +1165,21 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/Get" => {
                     #[allow(non_camel_case_types)]
                     struct GetSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::GetRequest> for GetSvc<T> {
+                    impl<T: Kv> tonic::server::UnaryService<super::GetRequest>
+                    for GetSvc<T> {
                         type Response = super::GetResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::GetRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::get(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::get(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1071,8 +1192,14 @@ pub mod kv_server {
                         let method = GetSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -1081,13 +1208,22 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/Scan" => {
                     #[allow(non_camel_case_types)]
                     struct ScanSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::ServerStreamingService<super::ScanRequest> for ScanSvc<T> {
+                    impl<T: Kv> tonic::server::ServerStreamingService<super::ScanRequest>
+                    for ScanSvc<T> {
                         type Response = super::ScanPage;
                         type ResponseStream = T::ScanStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ScanRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ScanRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::scan(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::scan(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1100,8 +1236,14 @@ pub mod kv_server {
                         let method = ScanSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
@@ -1110,13 +1252,24 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/Watch" => {
                     #[allow(non_camel_case_types)]
                     struct WatchSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::ServerStreamingService<super::WatchRequest> for WatchSvc<T> {
+                    impl<
+                        T: Kv,
+                    > tonic::server::ServerStreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
                         type Response = super::WatchEvent;
                         type ResponseStream = T::WatchStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::WatchRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::watch(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::watch(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1129,8 +1282,14 @@ pub mod kv_server {
                         let method = WatchSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
@@ -1139,12 +1298,21 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/FindPrimary" => {
                     #[allow(non_camel_case_types)]
                     struct FindPrimarySvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::FindPrimaryRequest> for FindPrimarySvc<T> {
+                    impl<T: Kv> tonic::server::UnaryService<super::FindPrimaryRequest>
+                    for FindPrimarySvc<T> {
                         type Response = super::FindPrimaryResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::FindPrimaryRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindPrimaryRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::find_primary(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::find_primary(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1157,8 +1325,14 @@ pub mod kv_server {
                         let method = FindPrimarySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -1167,12 +1341,21 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/History" => {
                     #[allow(non_camel_case_types)]
                     struct HistorySvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::HistoryRequest> for HistorySvc<T> {
+                    impl<T: Kv> tonic::server::UnaryService<super::HistoryRequest>
+                    for HistorySvc<T> {
                         type Response = super::HistoryResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::HistoryRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::HistoryRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::history(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::history(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1185,8 +1368,14 @@ pub mod kv_server {
                         let method = HistorySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -1195,12 +1384,21 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/Usage" => {
                     #[allow(non_camel_case_types)]
                     struct UsageSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::UsageRequest> for UsageSvc<T> {
+                    impl<T: Kv> tonic::server::UnaryService<super::UsageRequest>
+                    for UsageSvc<T> {
                         type Response = super::UsageResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::UsageRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UsageRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::usage(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::usage(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1213,8 +1411,14 @@ pub mod kv_server {
                         let method = UsageSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -1223,12 +1427,21 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/GrantLease" => {
                     #[allow(non_camel_case_types)]
                     struct GrantLeaseSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::GrantLeaseRequest> for GrantLeaseSvc<T> {
+                    impl<T: Kv> tonic::server::UnaryService<super::GrantLeaseRequest>
+                    for GrantLeaseSvc<T> {
                         type Response = super::Lease;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::GrantLeaseRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GrantLeaseRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::grant_lease(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::grant_lease(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1241,8 +1454,14 @@ pub mod kv_server {
                         let method = GrantLeaseSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -1251,12 +1470,21 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/KeepLeaseAlive" => {
                     #[allow(non_camel_case_types)]
                     struct KeepLeaseAliveSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::KeepLeaseAliveRequest> for KeepLeaseAliveSvc<T> {
+                    impl<T: Kv> tonic::server::UnaryService<super::KeepLeaseAliveRequest>
+                    for KeepLeaseAliveSvc<T> {
                         type Response = super::Lease;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::KeepLeaseAliveRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::KeepLeaseAliveRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::keep_lease_alive(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::keep_lease_alive(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1269,8 +1497,14 @@ pub mod kv_server {
                         let method = KeepLeaseAliveSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -1279,12 +1513,21 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/RevokeLease" => {
                     #[allow(non_camel_case_types)]
                     struct RevokeLeaseSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::UnaryService<super::RevokeLeaseRequest> for RevokeLeaseSvc<T> {
+                    impl<T: Kv> tonic::server::UnaryService<super::RevokeLeaseRequest>
+                    for RevokeLeaseSvc<T> {
                         type Response = super::RevokeLeaseResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::RevokeLeaseRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RevokeLeaseRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::revoke_lease(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::revoke_lease(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1297,8 +1540,14 @@ pub mod kv_server {
                         let method = RevokeLeaseSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -1307,13 +1556,22 @@ pub mod kv_server {
                 "/mainstay.v1.Kv/Pipeline" => {
                     #[allow(non_camel_case_types)]
                     struct PipelineSvc<T: Kv>(pub Arc<T>);
-                    impl<T: Kv> tonic::server::StreamingService<super::Requests> for PipelineSvc<T> {
+                    impl<T: Kv> tonic::server::StreamingService<super::Requests>
+                    for PipelineSvc<T> {
                         type Response = super::Replies;
                         type ResponseStream = T::PipelineStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<tonic::Streaming<super::Requests>>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::Requests>>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Kv>::pipeline(&inner, request).await };
+                            let fut = async move {
+                                <T as Kv>::pipeline(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1326,20 +1584,38 @@ pub mod kv_server {
                         let method = PipelineSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(tonic::Status::GRPC_STATUS, (tonic::Code::Unimplemented as i32).into());
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -1947,10 +2223,10 @@ pub mod links_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Links clusters that all accept writes and pull each other's changes. Only the primary answers.
     #[derive(Debug, Clone)]
     pub struct LinksClient<T> {
@@ -1971,16 +2247,22 @@ pub mod links_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> LinksClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> LinksClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             LinksClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -2023,7 +2305,11 @@ pub mod links_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Invite");
             let mut req = request.into_request();
@@ -2035,11 +2321,18 @@ pub mod links_client {
         pub async fn join(
             &mut self,
             request: impl tonic::IntoRequest<super::JoinLinkRequest>,
-        ) -> std::result::Result<tonic::Response<super::JoinLinkResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::JoinLinkResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Join");
             let mut req = request.into_request();
@@ -2050,75 +2343,125 @@ pub mod links_client {
         pub async fn list_links(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLinksRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListLinksResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListLinksResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/ListLinks");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/ListLinks",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "ListLinks"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "ListLinks"));
             self.inner.unary(req, path, codec).await
         }
         /// Removes a link and its user from this cluster. The other cluster keeps its side until it is removed there, too.
         pub async fn remove_link(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveLinkRequest>,
-        ) -> std::result::Result<tonic::Response<super::RemoveLinkResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveLinkResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/RemoveLink");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/RemoveLink",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "RemoveLink"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "RemoveLink"));
             self.inner.unary(req, path, codec).await
         }
         /// Starts to compare all keys with another cluster, and to pull what differs. ListLinks shows the progress and the result.
         pub async fn compare_link(
             &mut self,
             request: impl tonic::IntoRequest<super::CompareLinkRequest>,
-        ) -> std::result::Result<tonic::Response<super::CompareLinkResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CompareLinkResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/CompareLink");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/CompareLink",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "CompareLink"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "CompareLink"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the values that lost a conflict, in the order in which they were written.
         pub async fn list_conflicts(
             &mut self,
             request: impl tonic::IntoRequest<super::ListConflictsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListConflictsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListConflictsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/ListConflicts");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/ListConflicts",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "ListConflicts"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "ListConflicts"));
             self.inner.unary(req, path, codec).await
         }
         /// Writes a value again that lost a conflict. Fails with CONDITION_FAILED if the key has changed since.
         pub async fn take_conflict(
             &mut self,
             request: impl tonic::IntoRequest<super::TakeConflictRequest>,
-        ) -> std::result::Result<tonic::Response<super::TakeConflictResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::TakeConflictResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/TakeConflict");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Links/TakeConflict",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Links", "TakeConflict"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Links", "TakeConflict"));
             self.inner.unary(req, path, codec).await
         }
         /// Between clusters: redeems an invitation. The secret in the request identifies the caller.
@@ -2129,7 +2472,11 @@ pub mod links_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Accept");
             let mut req = request.into_request();
@@ -2140,12 +2487,18 @@ pub mod links_client {
         pub async fn follow(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::FollowRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::FollowResponse>>, tonic::Status>
-        {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::FollowResponse>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Links/Follow");
             let mut req = request.into_streaming_request();
@@ -2162,7 +2515,7 @@ pub mod links_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LinksServer.
@@ -2178,39 +2531,59 @@ pub mod links_server {
         async fn join(
             &self,
             request: tonic::Request<super::JoinLinkRequest>,
-        ) -> std::result::Result<tonic::Response<super::JoinLinkResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::JoinLinkResponse>,
+            tonic::Status,
+        >;
         /// Lists the links and their state.
         async fn list_links(
             &self,
             request: tonic::Request<super::ListLinksRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListLinksResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListLinksResponse>,
+            tonic::Status,
+        >;
         /// Removes a link and its user from this cluster. The other cluster keeps its side until it is removed there, too.
         async fn remove_link(
             &self,
             request: tonic::Request<super::RemoveLinkRequest>,
-        ) -> std::result::Result<tonic::Response<super::RemoveLinkResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveLinkResponse>,
+            tonic::Status,
+        >;
         /// Starts to compare all keys with another cluster, and to pull what differs. ListLinks shows the progress and the result.
         async fn compare_link(
             &self,
             request: tonic::Request<super::CompareLinkRequest>,
-        ) -> std::result::Result<tonic::Response<super::CompareLinkResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CompareLinkResponse>,
+            tonic::Status,
+        >;
         /// Lists the values that lost a conflict, in the order in which they were written.
         async fn list_conflicts(
             &self,
             request: tonic::Request<super::ListConflictsRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListConflictsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListConflictsResponse>,
+            tonic::Status,
+        >;
         /// Writes a value again that lost a conflict. Fails with CONDITION_FAILED if the key has changed since.
         async fn take_conflict(
             &self,
             request: tonic::Request<super::TakeConflictRequest>,
-        ) -> std::result::Result<tonic::Response<super::TakeConflictResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::TakeConflictResponse>,
+            tonic::Status,
+        >;
         /// Between clusters: redeems an invitation. The secret in the request identifies the caller.
         async fn accept(
             &self,
             request: tonic::Request<super::AcceptRequest>,
         ) -> std::result::Result<tonic::Response<super::AcceptResponse>, tonic::Status>;
         /// Server streaming response type for the Follow method.
-        type FollowStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::FollowResponse, tonic::Status>>
+        type FollowStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::FollowResponse, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Between clusters: streams committed changes and answers comparisons, in the order of the log.
@@ -2241,7 +2614,10 @@ pub mod links_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -2285,7 +2661,10 @@ pub mod links_server {
         type Response = http::Response<tonic::body::Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
@@ -2293,12 +2672,21 @@ pub mod links_server {
                 "/mainstay.v1.Links/Invite" => {
                     #[allow(non_camel_case_types)]
                     struct InviteSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::InviteRequest> for InviteSvc<T> {
+                    impl<T: Links> tonic::server::UnaryService<super::InviteRequest>
+                    for InviteSvc<T> {
                         type Response = super::Invitation;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::InviteRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InviteRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::invite(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::invite(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2311,8 +2699,14 @@ pub mod links_server {
                         let method = InviteSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -2321,12 +2715,21 @@ pub mod links_server {
                 "/mainstay.v1.Links/Join" => {
                     #[allow(non_camel_case_types)]
                     struct JoinSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::JoinLinkRequest> for JoinSvc<T> {
+                    impl<T: Links> tonic::server::UnaryService<super::JoinLinkRequest>
+                    for JoinSvc<T> {
                         type Response = super::JoinLinkResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::JoinLinkRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::JoinLinkRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::join(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::join(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2339,8 +2742,14 @@ pub mod links_server {
                         let method = JoinSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -2349,12 +2758,21 @@ pub mod links_server {
                 "/mainstay.v1.Links/ListLinks" => {
                     #[allow(non_camel_case_types)]
                     struct ListLinksSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::ListLinksRequest> for ListLinksSvc<T> {
+                    impl<T: Links> tonic::server::UnaryService<super::ListLinksRequest>
+                    for ListLinksSvc<T> {
                         type Response = super::ListLinksResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ListLinksRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLinksRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::list_links(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::list_links(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2367,8 +2785,14 @@ pub mod links_server {
                         let method = ListLinksSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -2377,12 +2801,21 @@ pub mod links_server {
                 "/mainstay.v1.Links/RemoveLink" => {
                     #[allow(non_camel_case_types)]
                     struct RemoveLinkSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::RemoveLinkRequest> for RemoveLinkSvc<T> {
+                    impl<T: Links> tonic::server::UnaryService<super::RemoveLinkRequest>
+                    for RemoveLinkSvc<T> {
                         type Response = super::RemoveLinkResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::RemoveLinkRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveLinkRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::remove_link(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::remove_link(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2395,8 +2828,14 @@ pub mod links_server {
                         let method = RemoveLinkSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -2405,12 +2844,21 @@ pub mod links_server {
                 "/mainstay.v1.Links/CompareLink" => {
                     #[allow(non_camel_case_types)]
                     struct CompareLinkSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::CompareLinkRequest> for CompareLinkSvc<T> {
+                    impl<T: Links> tonic::server::UnaryService<super::CompareLinkRequest>
+                    for CompareLinkSvc<T> {
                         type Response = super::CompareLinkResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::CompareLinkRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CompareLinkRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::compare_link(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::compare_link(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2423,8 +2871,14 @@ pub mod links_server {
                         let method = CompareLinkSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -2433,12 +2887,23 @@ pub mod links_server {
                 "/mainstay.v1.Links/ListConflicts" => {
                     #[allow(non_camel_case_types)]
                     struct ListConflictsSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::ListConflictsRequest> for ListConflictsSvc<T> {
+                    impl<
+                        T: Links,
+                    > tonic::server::UnaryService<super::ListConflictsRequest>
+                    for ListConflictsSvc<T> {
                         type Response = super::ListConflictsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ListConflictsRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListConflictsRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::list_conflicts(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::list_conflicts(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2451,8 +2916,14 @@ pub mod links_server {
                         let method = ListConflictsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -2461,12 +2932,23 @@ pub mod links_server {
                 "/mainstay.v1.Links/TakeConflict" => {
                     #[allow(non_camel_case_types)]
                     struct TakeConflictSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::TakeConflictRequest> for TakeConflictSvc<T> {
+                    impl<
+                        T: Links,
+                    > tonic::server::UnaryService<super::TakeConflictRequest>
+                    for TakeConflictSvc<T> {
                         type Response = super::TakeConflictResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::TakeConflictRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TakeConflictRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::take_conflict(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::take_conflict(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2479,8 +2961,14 @@ pub mod links_server {
                         let method = TakeConflictSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -2489,12 +2977,21 @@ pub mod links_server {
                 "/mainstay.v1.Links/Accept" => {
                     #[allow(non_camel_case_types)]
                     struct AcceptSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::UnaryService<super::AcceptRequest> for AcceptSvc<T> {
+                    impl<T: Links> tonic::server::UnaryService<super::AcceptRequest>
+                    for AcceptSvc<T> {
                         type Response = super::AcceptResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::AcceptRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcceptRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::accept(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::accept(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2507,8 +3004,14 @@ pub mod links_server {
                         let method = AcceptSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -2517,16 +3020,24 @@ pub mod links_server {
                 "/mainstay.v1.Links/Follow" => {
                     #[allow(non_camel_case_types)]
                     struct FollowSvc<T: Links>(pub Arc<T>);
-                    impl<T: Links> tonic::server::StreamingService<super::FollowRequest> for FollowSvc<T> {
+                    impl<T: Links> tonic::server::StreamingService<super::FollowRequest>
+                    for FollowSvc<T> {
                         type Response = super::FollowResponse;
                         type ResponseStream = T::FollowStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::FollowRequest>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::FollowRequest>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Links>::follow(&inner, request).await };
+                            let fut = async move {
+                                <T as Links>::follow(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -2539,20 +3050,38 @@ pub mod links_server {
                         let method = FollowSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(tonic::Status::GRPC_STATUS, (tonic::Code::Unimplemented as i32).into());
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -3512,7 +4041,10 @@ pub struct DiagnoseRequest {
 pub struct DiagnoseResponse {
     /// The node's configuration.
     #[prost(map = "string, string", tag = "1")]
-    pub configuration: ::std::collections::HashMap<::prost::alloc::string::String, ::prost::alloc::string::String>,
+    pub configuration: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
     /// The events that the node keeps, oldest first, as JSON.
     #[prost(string, repeated, tag = "2")]
     pub events: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
@@ -3734,10 +4266,10 @@ pub mod admin_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Operates a node and its cluster. Most calls work on any node, even if there is no primary.
     #[derive(Debug, Clone)]
     pub struct AdminClient<T> {
@@ -3758,16 +4290,22 @@ pub mod admin_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> AdminClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> AdminClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             AdminClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -3809,7 +4347,11 @@ pub mod admin_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/Status");
             let mut req = request.into_request();
@@ -3820,13 +4362,22 @@ pub mod admin_client {
         pub async fn promote(
             &mut self,
             request: impl tonic::IntoRequest<super::PromoteRequest>,
-        ) -> std::result::Result<tonic::Response<super::PromoteResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::PromoteResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/Promote");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/Promote",
+            );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "Promote"));
             self.inner.unary(req, path, codec).await
@@ -3835,60 +4386,100 @@ pub mod admin_client {
         pub async fn follow_successor(
             &mut self,
             request: impl tonic::IntoRequest<super::FollowSuccessorRequest>,
-        ) -> std::result::Result<tonic::Response<super::FollowSuccessorResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::FollowSuccessorResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/FollowSuccessor");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/FollowSuccessor",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "FollowSuccessor"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "FollowSuccessor"));
             self.inner.unary(req, path, codec).await
         }
         /// Hands over from the primary to another node, without loss.
         pub async fn switch_over(
             &mut self,
             request: impl tonic::IntoRequest<super::SwitchOverRequest>,
-        ) -> std::result::Result<tonic::Response<super::SwitchOverResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::SwitchOverResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/SwitchOver");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/SwitchOver",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "SwitchOver"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "SwitchOver"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes the commit mode or the members. Returns when the change is in effect.
         pub async fn change_cluster(
             &mut self,
             request: impl tonic::IntoRequest<super::ChangeClusterRequest>,
-        ) -> std::result::Result<tonic::Response<super::ChangeClusterResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeClusterResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/ChangeCluster");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/ChangeCluster",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "ChangeCluster"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "ChangeCluster"));
             self.inner.unary(req, path, codec).await
         }
         /// Corrects the time of the cluster if it differs from the clocks of its machines.
         pub async fn correct_time(
             &mut self,
             request: impl tonic::IntoRequest<super::CorrectTimeRequest>,
-        ) -> std::result::Result<tonic::Response<super::CorrectTimeResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CorrectTimeResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/CorrectTime");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/CorrectTime",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "CorrectTime"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "CorrectTime"));
             self.inner.unary(req, path, codec).await
         }
         /// Makes all nodes give up the old versions of keys, to free their disk space. Returns when the request is committed.
@@ -3896,118 +4487,193 @@ pub mod admin_client {
         pub async fn drop_history(
             &mut self,
             request: impl tonic::IntoRequest<super::DropHistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::DropHistoryResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DropHistoryResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/DropHistory");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/DropHistory",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "DropHistory"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "DropHistory"));
             self.inner.unary(req, path, codec).await
         }
         /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.
         pub async fn turn_off_backups(
             &mut self,
             request: impl tonic::IntoRequest<super::TurnOffBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::TurnOffBackupsResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::TurnOffBackupsResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/TurnOffBackups");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/TurnOffBackups",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "TurnOffBackups"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "TurnOffBackups"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the files with lost writes: records that only this node had when another node became the primary.
         pub async fn list_lost_writes(
             &mut self,
             request: impl tonic::IntoRequest<super::ListLostWritesRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::LostWrites>>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::LostWrites>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/ListLostWrites");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/ListLostWrites",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "ListLostWrites"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "ListLostWrites"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Streams the writes of one of these files, in order.
         pub async fn read_lost_writes(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadLostWritesRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::WatchEvent>>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchEvent>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/ReadLostWrites");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/ReadLostWrites",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "ReadLostWrites"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "ReadLostWrites"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Creates a base backup in the node's repository. Streams the progress, and the result as the last message.
         pub async fn create_backup(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateBackupRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::CreateBackupProgress>>, tonic::Status>
-        {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::CreateBackupProgress>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/CreateBackup");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/CreateBackup",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "CreateBackup"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "CreateBackup"));
             self.inner.server_streaming(req, path, codec).await
         }
         /// Waits until a restore could return everything that is committed now.
         pub async fn wait_archived(
             &mut self,
             request: impl tonic::IntoRequest<super::WaitArchivedRequest>,
-        ) -> std::result::Result<tonic::Response<super::WaitArchivedResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::WaitArchivedResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/WaitArchived");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/WaitArchived",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "WaitArchived"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "WaitArchived"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the known damage on this node's disk. The response contains keys.
         pub async fn list_damage(
             &mut self,
             request: impl tonic::IntoRequest<super::ListDamageRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListDamageResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListDamageResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/ListDamage");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/ListDamage",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "ListDamage"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "ListDamage"));
             self.inner.unary(req, path, codec).await
         }
         /// Reads and verifies all tables and finished log segments, and streams the progress. ListDamage returns the findings.
         pub async fn scrub(
             &mut self,
             request: impl tonic::IntoRequest<super::ScrubRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::ScrubProgress>>, tonic::Status>
-        {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ScrubProgress>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/Scrub");
             let mut req = request.into_request();
@@ -4018,31 +4684,53 @@ pub mod admin_client {
         /// client is the source, the other messages contain the copy.
         pub async fn repair_table(
             &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::RepairTableRequest>,
-        ) -> std::result::Result<tonic::Response<super::RepairTableResponse>, tonic::Status> {
+            request: impl tonic::IntoStreamingRequest<
+                Message = super::RepairTableRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<super::RepairTableResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/RepairTable");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/RepairTable",
+            );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "RepairTable"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "RepairTable"));
             self.inner.client_streaming(req, path, codec).await
         }
         /// Returns what helps to find the cause of a problem, without keys, values and secrets.
         pub async fn diagnose(
             &mut self,
             request: impl tonic::IntoRequest<super::DiagnoseRequest>,
-        ) -> std::result::Result<tonic::Response<super::DiagnoseResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DiagnoseResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/Diagnose");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/Diagnose",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "Diagnose"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "Diagnose"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the busiest keys and the recent slow requests of this node. The response contains keys, so the caller must be allowed
@@ -4050,13 +4738,22 @@ pub mod admin_client {
         pub async fn traffic(
             &mut self,
             request: impl tonic::IntoRequest<super::TrafficRequest>,
-        ) -> std::result::Result<tonic::Response<super::TrafficResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::TrafficResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/Traffic");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/Traffic",
+            );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "Traffic"));
             self.inner.unary(req, path, codec).await
@@ -4065,15 +4762,25 @@ pub mod admin_client {
         pub async fn record_drill(
             &mut self,
             request: impl tonic::IntoRequest<super::RecordDrillRequest>,
-        ) -> std::result::Result<tonic::Response<super::RecordDrillResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RecordDrillResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Admin/RecordDrill");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Admin/RecordDrill",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Admin", "RecordDrill"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Admin", "RecordDrill"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -4086,7 +4793,7 @@ pub mod admin_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServer.
@@ -4105,72 +4812,113 @@ pub mod admin_server {
         async fn follow_successor(
             &self,
             request: tonic::Request<super::FollowSuccessorRequest>,
-        ) -> std::result::Result<tonic::Response<super::FollowSuccessorResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::FollowSuccessorResponse>,
+            tonic::Status,
+        >;
         /// Hands over from the primary to another node, without loss.
         async fn switch_over(
             &self,
             request: tonic::Request<super::SwitchOverRequest>,
-        ) -> std::result::Result<tonic::Response<super::SwitchOverResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::SwitchOverResponse>,
+            tonic::Status,
+        >;
         /// Changes the commit mode or the members. Returns when the change is in effect.
         async fn change_cluster(
             &self,
             request: tonic::Request<super::ChangeClusterRequest>,
-        ) -> std::result::Result<tonic::Response<super::ChangeClusterResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ChangeClusterResponse>,
+            tonic::Status,
+        >;
         /// Corrects the time of the cluster if it differs from the clocks of its machines.
         async fn correct_time(
             &self,
             request: tonic::Request<super::CorrectTimeRequest>,
-        ) -> std::result::Result<tonic::Response<super::CorrectTimeResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CorrectTimeResponse>,
+            tonic::Status,
+        >;
         /// Makes all nodes give up the old versions of keys, to free their disk space. Returns when the request is committed.
         /// A node has finished when `dropped_history_lsn` in its status has reached the LSN of the response.
         async fn drop_history(
             &self,
             request: tonic::Request<super::DropHistoryRequest>,
-        ) -> std::result::Result<tonic::Response<super::DropHistoryResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DropHistoryResponse>,
+            tonic::Status,
+        >;
         /// Makes the cluster forget its stored settings for backups, so that nodes without their own take no backups.
         async fn turn_off_backups(
             &self,
             request: tonic::Request<super::TurnOffBackupsRequest>,
-        ) -> std::result::Result<tonic::Response<super::TurnOffBackupsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::TurnOffBackupsResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the ListLostWrites method.
-        type ListLostWritesStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::LostWrites, tonic::Status>>
+        type ListLostWritesStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::LostWrites, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Lists the files with lost writes: records that only this node had when another node became the primary.
         async fn list_lost_writes(
             &self,
             request: tonic::Request<super::ListLostWritesRequest>,
-        ) -> std::result::Result<tonic::Response<Self::ListLostWritesStream>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<Self::ListLostWritesStream>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the ReadLostWrites method.
-        type ReadLostWritesStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::WatchEvent, tonic::Status>>
+        type ReadLostWritesStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchEvent, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Streams the writes of one of these files, in order.
         async fn read_lost_writes(
             &self,
             request: tonic::Request<super::ReadLostWritesRequest>,
-        ) -> std::result::Result<tonic::Response<Self::ReadLostWritesStream>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<Self::ReadLostWritesStream>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the CreateBackup method.
-        type CreateBackupStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::CreateBackupProgress, tonic::Status>>
+        type CreateBackupStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::CreateBackupProgress, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Creates a base backup in the node's repository. Streams the progress, and the result as the last message.
         async fn create_backup(
             &self,
             request: tonic::Request<super::CreateBackupRequest>,
-        ) -> std::result::Result<tonic::Response<Self::CreateBackupStream>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<Self::CreateBackupStream>,
+            tonic::Status,
+        >;
         /// Waits until a restore could return everything that is committed now.
         async fn wait_archived(
             &self,
             request: tonic::Request<super::WaitArchivedRequest>,
-        ) -> std::result::Result<tonic::Response<super::WaitArchivedResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::WaitArchivedResponse>,
+            tonic::Status,
+        >;
         /// Lists the known damage on this node's disk. The response contains keys.
         async fn list_damage(
             &self,
             request: tonic::Request<super::ListDamageRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListDamageResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListDamageResponse>,
+            tonic::Status,
+        >;
         /// Server streaming response type for the Scrub method.
-        type ScrubStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::ScrubProgress, tonic::Status>>
+        type ScrubStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ScrubProgress, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Reads and verifies all tables and finished log segments, and streams the progress. ListDamage returns the findings.
@@ -4183,12 +4931,18 @@ pub mod admin_server {
         async fn repair_table(
             &self,
             request: tonic::Request<tonic::Streaming<super::RepairTableRequest>>,
-        ) -> std::result::Result<tonic::Response<super::RepairTableResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RepairTableResponse>,
+            tonic::Status,
+        >;
         /// Returns what helps to find the cause of a problem, without keys, values and secrets.
         async fn diagnose(
             &self,
             request: tonic::Request<super::DiagnoseRequest>,
-        ) -> std::result::Result<tonic::Response<super::DiagnoseResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DiagnoseResponse>,
+            tonic::Status,
+        >;
         /// Returns the busiest keys and the recent slow requests of this node. The response contains keys, so the caller must be allowed
         /// to read all keys.
         async fn traffic(
@@ -4199,7 +4953,10 @@ pub mod admin_server {
         async fn record_drill(
             &self,
             request: tonic::Request<super::RecordDrillRequest>,
-        ) -> std::result::Result<tonic::Response<super::RecordDrillResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RecordDrillResponse>,
+            tonic::Status,
+        >;
     }
     /// Operates a node and its cluster. Most calls work on any node, even if there is no primary.
     #[derive(Debug)]
@@ -4223,7 +4980,10 @@ pub mod admin_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -4267,7 +5027,10 @@ pub mod admin_server {
         type Response = http::Response<tonic::body::Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
@@ -4275,12 +5038,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/Status" => {
                     #[allow(non_camel_case_types)]
                     struct StatusSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::StatusRequest> for StatusSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::StatusRequest>
+                    for StatusSvc<T> {
                         type Response = super::StatusResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::StatusRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StatusRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::status(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::status(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4293,8 +5065,14 @@ pub mod admin_server {
                         let method = StatusSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4303,12 +5081,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/Promote" => {
                     #[allow(non_camel_case_types)]
                     struct PromoteSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::PromoteRequest> for PromoteSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::PromoteRequest>
+                    for PromoteSvc<T> {
                         type Response = super::PromoteResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::PromoteRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PromoteRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::promote(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::promote(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4321,8 +5108,14 @@ pub mod admin_server {
                         let method = PromoteSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4331,12 +5124,23 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/FollowSuccessor" => {
                     #[allow(non_camel_case_types)]
                     struct FollowSuccessorSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::FollowSuccessorRequest> for FollowSuccessorSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::FollowSuccessorRequest>
+                    for FollowSuccessorSvc<T> {
                         type Response = super::FollowSuccessorResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::FollowSuccessorRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FollowSuccessorRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::follow_successor(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::follow_successor(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4349,8 +5153,14 @@ pub mod admin_server {
                         let method = FollowSuccessorSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4359,12 +5169,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/SwitchOver" => {
                     #[allow(non_camel_case_types)]
                     struct SwitchOverSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::SwitchOverRequest> for SwitchOverSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::SwitchOverRequest>
+                    for SwitchOverSvc<T> {
                         type Response = super::SwitchOverResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::SwitchOverRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SwitchOverRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::switch_over(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::switch_over(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4377,8 +5196,14 @@ pub mod admin_server {
                         let method = SwitchOverSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4387,12 +5212,23 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/ChangeCluster" => {
                     #[allow(non_camel_case_types)]
                     struct ChangeClusterSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::ChangeClusterRequest> for ChangeClusterSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::ChangeClusterRequest>
+                    for ChangeClusterSvc<T> {
                         type Response = super::ChangeClusterResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ChangeClusterRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ChangeClusterRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::change_cluster(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::change_cluster(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4405,8 +5241,14 @@ pub mod admin_server {
                         let method = ChangeClusterSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4415,12 +5257,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/CorrectTime" => {
                     #[allow(non_camel_case_types)]
                     struct CorrectTimeSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::CorrectTimeRequest> for CorrectTimeSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::CorrectTimeRequest>
+                    for CorrectTimeSvc<T> {
                         type Response = super::CorrectTimeResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::CorrectTimeRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CorrectTimeRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::correct_time(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::correct_time(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4433,8 +5284,14 @@ pub mod admin_server {
                         let method = CorrectTimeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4443,12 +5300,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/DropHistory" => {
                     #[allow(non_camel_case_types)]
                     struct DropHistorySvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::DropHistoryRequest> for DropHistorySvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::DropHistoryRequest>
+                    for DropHistorySvc<T> {
                         type Response = super::DropHistoryResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::DropHistoryRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DropHistoryRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::drop_history(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::drop_history(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4461,8 +5327,14 @@ pub mod admin_server {
                         let method = DropHistorySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4471,12 +5343,23 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/TurnOffBackups" => {
                     #[allow(non_camel_case_types)]
                     struct TurnOffBackupsSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::TurnOffBackupsRequest> for TurnOffBackupsSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::TurnOffBackupsRequest>
+                    for TurnOffBackupsSvc<T> {
                         type Response = super::TurnOffBackupsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::TurnOffBackupsRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TurnOffBackupsRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::turn_off_backups(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::turn_off_backups(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4489,8 +5372,14 @@ pub mod admin_server {
                         let method = TurnOffBackupsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4499,13 +5388,24 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/ListLostWrites" => {
                     #[allow(non_camel_case_types)]
                     struct ListLostWritesSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::ServerStreamingService<super::ListLostWritesRequest> for ListLostWritesSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::ServerStreamingService<super::ListLostWritesRequest>
+                    for ListLostWritesSvc<T> {
                         type Response = super::LostWrites;
                         type ResponseStream = T::ListLostWritesStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ListLostWritesRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLostWritesRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::list_lost_writes(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::list_lost_writes(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4518,8 +5418,14 @@ pub mod admin_server {
                         let method = ListLostWritesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
@@ -4528,13 +5434,24 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/ReadLostWrites" => {
                     #[allow(non_camel_case_types)]
                     struct ReadLostWritesSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::ServerStreamingService<super::ReadLostWritesRequest> for ReadLostWritesSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::ServerStreamingService<super::ReadLostWritesRequest>
+                    for ReadLostWritesSvc<T> {
                         type Response = super::WatchEvent;
                         type ResponseStream = T::ReadLostWritesStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ReadLostWritesRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadLostWritesRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::read_lost_writes(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::read_lost_writes(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4547,8 +5464,14 @@ pub mod admin_server {
                         let method = ReadLostWritesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
@@ -4557,13 +5480,24 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/CreateBackup" => {
                     #[allow(non_camel_case_types)]
                     struct CreateBackupSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::ServerStreamingService<super::CreateBackupRequest> for CreateBackupSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::ServerStreamingService<super::CreateBackupRequest>
+                    for CreateBackupSvc<T> {
                         type Response = super::CreateBackupProgress;
                         type ResponseStream = T::CreateBackupStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::CreateBackupRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateBackupRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::create_backup(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::create_backup(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4576,8 +5510,14 @@ pub mod admin_server {
                         let method = CreateBackupSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
@@ -4586,12 +5526,23 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/WaitArchived" => {
                     #[allow(non_camel_case_types)]
                     struct WaitArchivedSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::WaitArchivedRequest> for WaitArchivedSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::UnaryService<super::WaitArchivedRequest>
+                    for WaitArchivedSvc<T> {
                         type Response = super::WaitArchivedResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::WaitArchivedRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WaitArchivedRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::wait_archived(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::wait_archived(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4604,8 +5555,14 @@ pub mod admin_server {
                         let method = WaitArchivedSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4614,12 +5571,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/ListDamage" => {
                     #[allow(non_camel_case_types)]
                     struct ListDamageSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::ListDamageRequest> for ListDamageSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::ListDamageRequest>
+                    for ListDamageSvc<T> {
                         type Response = super::ListDamageResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ListDamageRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListDamageRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::list_damage(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::list_damage(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4632,8 +5598,14 @@ pub mod admin_server {
                         let method = ListDamageSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4642,13 +5614,24 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/Scrub" => {
                     #[allow(non_camel_case_types)]
                     struct ScrubSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::ServerStreamingService<super::ScrubRequest> for ScrubSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::ServerStreamingService<super::ScrubRequest>
+                    for ScrubSvc<T> {
                         type Response = super::ScrubProgress;
                         type ResponseStream = T::ScrubStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ScrubRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ScrubRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::scrub(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::scrub(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4661,8 +5644,14 @@ pub mod admin_server {
                         let method = ScrubSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
@@ -4671,15 +5660,25 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/RepairTable" => {
                     #[allow(non_camel_case_types)]
                     struct RepairTableSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::ClientStreamingService<super::RepairTableRequest> for RepairTableSvc<T> {
+                    impl<
+                        T: Admin,
+                    > tonic::server::ClientStreamingService<super::RepairTableRequest>
+                    for RepairTableSvc<T> {
                         type Response = super::RepairTableResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::RepairTableRequest>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::RepairTableRequest>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::repair_table(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::repair_table(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4692,8 +5691,14 @@ pub mod admin_server {
                         let method = RepairTableSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.client_streaming(method, req).await;
                         Ok(res)
                     };
@@ -4702,12 +5707,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/Diagnose" => {
                     #[allow(non_camel_case_types)]
                     struct DiagnoseSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::DiagnoseRequest> for DiagnoseSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::DiagnoseRequest>
+                    for DiagnoseSvc<T> {
                         type Response = super::DiagnoseResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::DiagnoseRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DiagnoseRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::diagnose(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::diagnose(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4720,8 +5734,14 @@ pub mod admin_server {
                         let method = DiagnoseSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4730,12 +5750,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/Traffic" => {
                     #[allow(non_camel_case_types)]
                     struct TrafficSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::TrafficRequest> for TrafficSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::TrafficRequest>
+                    for TrafficSvc<T> {
                         type Response = super::TrafficResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::TrafficRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TrafficRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::traffic(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::traffic(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4748,8 +5777,14 @@ pub mod admin_server {
                         let method = TrafficSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -4758,12 +5793,21 @@ pub mod admin_server {
                 "/mainstay.v1.Admin/RecordDrill" => {
                     #[allow(non_camel_case_types)]
                     struct RecordDrillSvc<T: Admin>(pub Arc<T>);
-                    impl<T: Admin> tonic::server::UnaryService<super::RecordDrillRequest> for RecordDrillSvc<T> {
+                    impl<T: Admin> tonic::server::UnaryService<super::RecordDrillRequest>
+                    for RecordDrillSvc<T> {
                         type Response = super::RecordDrillResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::RecordDrillRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RecordDrillRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Admin>::record_drill(&inner, request).await };
+                            let fut = async move {
+                                <T as Admin>::record_drill(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -4776,20 +5820,38 @@ pub mod admin_server {
                         let method = RecordDrillSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(tonic::Status::GRPC_STATUS, (tonic::Code::Unimplemented as i32).into());
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -4950,10 +6012,10 @@ pub mod users_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Manages the users of a cluster. Only administrators can call it, and only the primary answers.
     #[derive(Debug, Clone)]
     pub struct UsersClient<T> {
@@ -4974,16 +6036,22 @@ pub mod users_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> UsersClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> UsersClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             UsersClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -5022,15 +6090,25 @@ pub mod users_client {
         pub async fn create_user(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateUserResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CreateUserResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Users/CreateUser");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/CreateUser",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Users", "CreateUser"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "CreateUser"));
             self.inner.unary(req, path, codec).await
         }
         /// Changes the quota of a user. Returns the whole quota.
@@ -5041,86 +6119,143 @@ pub mod users_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Users/SetQuota");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/SetQuota",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Users", "SetQuota"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "SetQuota"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists all users and their tokens.
         pub async fn list_users(
             &mut self,
             request: impl tonic::IntoRequest<super::ListUsersRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListUsersResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ListUsersResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Users/ListUsers");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/ListUsers",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Users", "ListUsers"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "ListUsers"));
             self.inner.unary(req, path, codec).await
         }
         /// Creates a token of a user. The other tokens of the user stay valid.
         pub async fn create_token(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateTokenResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::CreateTokenResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Users/CreateToken");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/CreateToken",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Users", "CreateToken"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "CreateToken"));
             self.inner.unary(req, path, codec).await
         }
         /// Gives a user a password, instead of an earlier one. It is listed and revoked as the token `USER:password`.
         pub async fn set_password(
             &mut self,
             request: impl tonic::IntoRequest<super::SetPasswordRequest>,
-        ) -> std::result::Result<tonic::Response<super::SetPasswordResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::SetPasswordResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Users/SetPassword");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/SetPassword",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Users", "SetPassword"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "SetPassword"));
             self.inner.unary(req, path, codec).await
         }
         /// Revokes a token, or all tokens of a user.
         pub async fn revoke_tokens(
             &mut self,
             request: impl tonic::IntoRequest<super::RevokeTokensRequest>,
-        ) -> std::result::Result<tonic::Response<super::RevokeTokensResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RevokeTokensResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Users/RevokeTokens");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/RevokeTokens",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Users", "RevokeTokens"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "RevokeTokens"));
             self.inner.unary(req, path, codec).await
         }
         /// Deletes a user and all tokens of the user.
         pub async fn delete_user(
             &mut self,
             request: impl tonic::IntoRequest<super::DeleteUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteUserResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteUserResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Users/DeleteUser");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/DeleteUser",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Users", "DeleteUser"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "DeleteUser"));
             self.inner.unary(req, path, codec).await
         }
         /// Lets suspended users in again. Users are suspended when the data was restored or acknowledged writes may be lost:
@@ -5128,15 +6263,25 @@ pub mod users_client {
         pub async fn confirm_users(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmUsersRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfirmUsersResponse>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::ConfirmUsersResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Users/ConfirmUsers");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Users/ConfirmUsers",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Users", "ConfirmUsers"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Users", "ConfirmUsers"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -5149,7 +6294,7 @@ pub mod users_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with UsersServer.
@@ -5159,7 +6304,10 @@ pub mod users_server {
         async fn create_user(
             &self,
             request: tonic::Request<super::CreateUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateUserResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CreateUserResponse>,
+            tonic::Status,
+        >;
         /// Changes the quota of a user. Returns the whole quota.
         async fn set_quota(
             &self,
@@ -5169,33 +6317,51 @@ pub mod users_server {
         async fn list_users(
             &self,
             request: tonic::Request<super::ListUsersRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListUsersResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ListUsersResponse>,
+            tonic::Status,
+        >;
         /// Creates a token of a user. The other tokens of the user stay valid.
         async fn create_token(
             &self,
             request: tonic::Request<super::CreateTokenRequest>,
-        ) -> std::result::Result<tonic::Response<super::CreateTokenResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CreateTokenResponse>,
+            tonic::Status,
+        >;
         /// Gives a user a password, instead of an earlier one. It is listed and revoked as the token `USER:password`.
         async fn set_password(
             &self,
             request: tonic::Request<super::SetPasswordRequest>,
-        ) -> std::result::Result<tonic::Response<super::SetPasswordResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::SetPasswordResponse>,
+            tonic::Status,
+        >;
         /// Revokes a token, or all tokens of a user.
         async fn revoke_tokens(
             &self,
             request: tonic::Request<super::RevokeTokensRequest>,
-        ) -> std::result::Result<tonic::Response<super::RevokeTokensResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RevokeTokensResponse>,
+            tonic::Status,
+        >;
         /// Deletes a user and all tokens of the user.
         async fn delete_user(
             &self,
             request: tonic::Request<super::DeleteUserRequest>,
-        ) -> std::result::Result<tonic::Response<super::DeleteUserResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DeleteUserResponse>,
+            tonic::Status,
+        >;
         /// Lets suspended users in again. Users are suspended when the data was restored or acknowledged writes may be lost:
         /// a user or a token may exist again that had been deleted.
         async fn confirm_users(
             &self,
             request: tonic::Request<super::ConfirmUsersRequest>,
-        ) -> std::result::Result<tonic::Response<super::ConfirmUsersResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::ConfirmUsersResponse>,
+            tonic::Status,
+        >;
     }
     /// Manages the users of a cluster. Only administrators can call it, and only the primary answers.
     #[derive(Debug)]
@@ -5219,7 +6385,10 @@ pub mod users_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -5263,7 +6432,10 @@ pub mod users_server {
         type Response = http::Response<tonic::body::Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
@@ -5271,12 +6443,21 @@ pub mod users_server {
                 "/mainstay.v1.Users/CreateUser" => {
                     #[allow(non_camel_case_types)]
                     struct CreateUserSvc<T: Users>(pub Arc<T>);
-                    impl<T: Users> tonic::server::UnaryService<super::CreateUserRequest> for CreateUserSvc<T> {
+                    impl<T: Users> tonic::server::UnaryService<super::CreateUserRequest>
+                    for CreateUserSvc<T> {
                         type Response = super::CreateUserResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::CreateUserRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateUserRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Users>::create_user(&inner, request).await };
+                            let fut = async move {
+                                <T as Users>::create_user(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5289,8 +6470,14 @@ pub mod users_server {
                         let method = CreateUserSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -5299,12 +6486,21 @@ pub mod users_server {
                 "/mainstay.v1.Users/SetQuota" => {
                     #[allow(non_camel_case_types)]
                     struct SetQuotaSvc<T: Users>(pub Arc<T>);
-                    impl<T: Users> tonic::server::UnaryService<super::SetQuotaRequest> for SetQuotaSvc<T> {
+                    impl<T: Users> tonic::server::UnaryService<super::SetQuotaRequest>
+                    for SetQuotaSvc<T> {
                         type Response = super::Quota;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::SetQuotaRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetQuotaRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Users>::set_quota(&inner, request).await };
+                            let fut = async move {
+                                <T as Users>::set_quota(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5317,8 +6513,14 @@ pub mod users_server {
                         let method = SetQuotaSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -5327,12 +6529,21 @@ pub mod users_server {
                 "/mainstay.v1.Users/ListUsers" => {
                     #[allow(non_camel_case_types)]
                     struct ListUsersSvc<T: Users>(pub Arc<T>);
-                    impl<T: Users> tonic::server::UnaryService<super::ListUsersRequest> for ListUsersSvc<T> {
+                    impl<T: Users> tonic::server::UnaryService<super::ListUsersRequest>
+                    for ListUsersSvc<T> {
                         type Response = super::ListUsersResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ListUsersRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListUsersRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Users>::list_users(&inner, request).await };
+                            let fut = async move {
+                                <T as Users>::list_users(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5345,8 +6556,14 @@ pub mod users_server {
                         let method = ListUsersSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -5355,12 +6572,21 @@ pub mod users_server {
                 "/mainstay.v1.Users/CreateToken" => {
                     #[allow(non_camel_case_types)]
                     struct CreateTokenSvc<T: Users>(pub Arc<T>);
-                    impl<T: Users> tonic::server::UnaryService<super::CreateTokenRequest> for CreateTokenSvc<T> {
+                    impl<T: Users> tonic::server::UnaryService<super::CreateTokenRequest>
+                    for CreateTokenSvc<T> {
                         type Response = super::CreateTokenResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::CreateTokenRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateTokenRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Users>::create_token(&inner, request).await };
+                            let fut = async move {
+                                <T as Users>::create_token(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5373,8 +6599,14 @@ pub mod users_server {
                         let method = CreateTokenSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -5383,12 +6615,21 @@ pub mod users_server {
                 "/mainstay.v1.Users/SetPassword" => {
                     #[allow(non_camel_case_types)]
                     struct SetPasswordSvc<T: Users>(pub Arc<T>);
-                    impl<T: Users> tonic::server::UnaryService<super::SetPasswordRequest> for SetPasswordSvc<T> {
+                    impl<T: Users> tonic::server::UnaryService<super::SetPasswordRequest>
+                    for SetPasswordSvc<T> {
                         type Response = super::SetPasswordResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::SetPasswordRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetPasswordRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Users>::set_password(&inner, request).await };
+                            let fut = async move {
+                                <T as Users>::set_password(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5401,8 +6642,14 @@ pub mod users_server {
                         let method = SetPasswordSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -5411,12 +6658,23 @@ pub mod users_server {
                 "/mainstay.v1.Users/RevokeTokens" => {
                     #[allow(non_camel_case_types)]
                     struct RevokeTokensSvc<T: Users>(pub Arc<T>);
-                    impl<T: Users> tonic::server::UnaryService<super::RevokeTokensRequest> for RevokeTokensSvc<T> {
+                    impl<
+                        T: Users,
+                    > tonic::server::UnaryService<super::RevokeTokensRequest>
+                    for RevokeTokensSvc<T> {
                         type Response = super::RevokeTokensResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::RevokeTokensRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RevokeTokensRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Users>::revoke_tokens(&inner, request).await };
+                            let fut = async move {
+                                <T as Users>::revoke_tokens(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5429,8 +6687,14 @@ pub mod users_server {
                         let method = RevokeTokensSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -5439,12 +6703,21 @@ pub mod users_server {
                 "/mainstay.v1.Users/DeleteUser" => {
                     #[allow(non_camel_case_types)]
                     struct DeleteUserSvc<T: Users>(pub Arc<T>);
-                    impl<T: Users> tonic::server::UnaryService<super::DeleteUserRequest> for DeleteUserSvc<T> {
+                    impl<T: Users> tonic::server::UnaryService<super::DeleteUserRequest>
+                    for DeleteUserSvc<T> {
                         type Response = super::DeleteUserResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::DeleteUserRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteUserRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Users>::delete_user(&inner, request).await };
+                            let fut = async move {
+                                <T as Users>::delete_user(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5457,8 +6730,14 @@ pub mod users_server {
                         let method = DeleteUserSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -5467,12 +6746,23 @@ pub mod users_server {
                 "/mainstay.v1.Users/ConfirmUsers" => {
                     #[allow(non_camel_case_types)]
                     struct ConfirmUsersSvc<T: Users>(pub Arc<T>);
-                    impl<T: Users> tonic::server::UnaryService<super::ConfirmUsersRequest> for ConfirmUsersSvc<T> {
+                    impl<
+                        T: Users,
+                    > tonic::server::UnaryService<super::ConfirmUsersRequest>
+                    for ConfirmUsersSvc<T> {
                         type Response = super::ConfirmUsersResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::ConfirmUsersRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ConfirmUsersRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Users>::confirm_users(&inner, request).await };
+                            let fut = async move {
+                                <T as Users>::confirm_users(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -5485,20 +6775,38 @@ pub mod users_server {
                         let method = ConfirmUsersSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(tonic::Status::GRPC_STATUS, (tonic::Code::Unimplemented as i32).into());
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
@@ -6013,10 +7321,10 @@ pub mod peer_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     /// Communication between the nodes of a cluster. `replication/src/core` defines what the messages mean.
     ///
     /// Every message that is sent begins with field 2047, which is not part of its definition: the CRC-32 of all bytes after it, as
@@ -6040,16 +7348,22 @@ pub mod peer_client {
             let inner = tonic::client::Grpc::with_origin(inner, origin);
             Self { inner }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> PeerClient<InterceptedService<T, F>>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> PeerClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<<T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody>,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             PeerClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -6092,7 +7406,11 @@ pub mod peer_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::CheckedCodec::default();
             let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Peer/Deliver");
             let mut req = request.into_request();
@@ -6103,15 +7421,25 @@ pub mod peer_client {
         pub async fn deliver_all(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::Letter>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::Delivered>>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Delivered>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::CheckedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Peer/DeliverAll");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Peer/DeliverAll",
+            );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Peer", "DeliverAll"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Peer", "DeliverAll"));
             self.inner.streaming(req, path, codec).await
         }
         /// Returns the ID of this node and the cluster that its data belongs to.
@@ -6122,9 +7450,15 @@ pub mod peer_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::CheckedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Peer/Identify");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Peer/Identify",
+            );
             let mut req = request.into_request();
             req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Peer", "Identify"));
             self.inner.unary(req, path, codec).await
@@ -6137,27 +7471,43 @@ pub mod peer_client {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::CheckedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Peer/AnnounceStop");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Peer/AnnounceStop",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Peer", "AnnounceStop"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Peer", "AnnounceStop"));
             self.inner.unary(req, path, codec).await
         }
         /// Streams the log from the primary to a replica. The replica sends a hello first, and then acknowledgements.
         pub async fn replicate(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ReplicaMessage>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::PrimaryMessage>>, tonic::Status>
-        {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::PrimaryMessage>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::CheckedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Peer/Replicate");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Peer/Replicate",
+            );
             let mut req = request.into_streaming_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Peer", "Replicate"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Peer", "Replicate"));
             self.inner.streaming(req, path, codec).await
         }
         /// Fetches all data of the primary. A node needs this if it has no data, or if the primary no longer has the log after
@@ -6165,16 +7515,25 @@ pub mod peer_client {
         pub async fn fetch_checkpoint(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchCheckpointRequest>,
-        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::CheckpointChunk>>, tonic::Status>
-        {
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::CheckpointChunk>>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
-                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = crate::CheckedCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/mainstay.v1.Peer/FetchCheckpoint");
+            let path = http::uri::PathAndQuery::from_static(
+                "/mainstay.v1.Peer/FetchCheckpoint",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("mainstay.v1.Peer", "FetchCheckpoint"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mainstay.v1.Peer", "FetchCheckpoint"));
             self.inner.server_streaming(req, path, codec).await
         }
     }
@@ -6187,7 +7546,7 @@ pub mod peer_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with PeerServer.
@@ -6199,7 +7558,9 @@ pub mod peer_server {
             request: tonic::Request<super::Letter>,
         ) -> std::result::Result<tonic::Response<super::Delivered>, tonic::Status>;
         /// Server streaming response type for the DeliverAll method.
-        type DeliverAllStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::Delivered, tonic::Status>>
+        type DeliverAllStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::Delivered, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Delivers any number of such messages, at a lower cost. The response has no messages: its headers say that the stream is open.
@@ -6218,7 +7579,9 @@ pub mod peer_server {
             request: tonic::Request<super::StopNotice>,
         ) -> std::result::Result<tonic::Response<super::StopAnswer>, tonic::Status>;
         /// Server streaming response type for the Replicate method.
-        type ReplicateStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::PrimaryMessage, tonic::Status>>
+        type ReplicateStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::PrimaryMessage, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Streams the log from the primary to a replica. The replica sends a hello first, and then acknowledgements.
@@ -6227,7 +7590,9 @@ pub mod peer_server {
             request: tonic::Request<tonic::Streaming<super::ReplicaMessage>>,
         ) -> std::result::Result<tonic::Response<Self::ReplicateStream>, tonic::Status>;
         /// Server streaming response type for the FetchCheckpoint method.
-        type FetchCheckpointStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::CheckpointChunk, tonic::Status>>
+        type FetchCheckpointStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::CheckpointChunk, tonic::Status>,
+            >
             + std::marker::Send
             + 'static;
         /// Fetches all data of the primary. A node needs this if it has no data, or if the primary no longer has the log after
@@ -6235,7 +7600,10 @@ pub mod peer_server {
         async fn fetch_checkpoint(
             &self,
             request: tonic::Request<super::FetchCheckpointRequest>,
-        ) -> std::result::Result<tonic::Response<Self::FetchCheckpointStream>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<Self::FetchCheckpointStream>,
+            tonic::Status,
+        >;
     }
     /// Communication between the nodes of a cluster. `replication/src/core` defines what the messages mean.
     ///
@@ -6262,7 +7630,10 @@ pub mod peer_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -6306,7 +7677,10 @@ pub mod peer_server {
         type Response = http::Response<tonic::body::Body>;
         type Error = std::convert::Infallible;
         type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<std::result::Result<(), Self::Error>> {
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
@@ -6314,12 +7688,21 @@ pub mod peer_server {
                 "/mainstay.v1.Peer/Deliver" => {
                     #[allow(non_camel_case_types)]
                     struct DeliverSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::Letter> for DeliverSvc<T> {
+                    impl<T: Peer> tonic::server::UnaryService<super::Letter>
+                    for DeliverSvc<T> {
                         type Response = super::Delivered;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::Letter>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::Letter>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Peer>::deliver(&inner, request).await };
+                            let fut = async move {
+                                <T as Peer>::deliver(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -6332,8 +7715,14 @@ pub mod peer_server {
                         let method = DeliverSvc(inner);
                         let codec = crate::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -6342,13 +7731,22 @@ pub mod peer_server {
                 "/mainstay.v1.Peer/DeliverAll" => {
                     #[allow(non_camel_case_types)]
                     struct DeliverAllSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::StreamingService<super::Letter> for DeliverAllSvc<T> {
+                    impl<T: Peer> tonic::server::StreamingService<super::Letter>
+                    for DeliverAllSvc<T> {
                         type Response = super::Delivered;
                         type ResponseStream = T::DeliverAllStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<tonic::Streaming<super::Letter>>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::Letter>>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Peer>::deliver_all(&inner, request).await };
+                            let fut = async move {
+                                <T as Peer>::deliver_all(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -6361,8 +7759,14 @@ pub mod peer_server {
                         let method = DeliverAllSvc(inner);
                         let codec = crate::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
@@ -6371,12 +7775,21 @@ pub mod peer_server {
                 "/mainstay.v1.Peer/Identify" => {
                     #[allow(non_camel_case_types)]
                     struct IdentifySvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::IdentifyRequest> for IdentifySvc<T> {
+                    impl<T: Peer> tonic::server::UnaryService<super::IdentifyRequest>
+                    for IdentifySvc<T> {
                         type Response = super::Identity;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::IdentifyRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::IdentifyRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Peer>::identify(&inner, request).await };
+                            let fut = async move {
+                                <T as Peer>::identify(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -6389,8 +7802,14 @@ pub mod peer_server {
                         let method = IdentifySvc(inner);
                         let codec = crate::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -6399,12 +7818,21 @@ pub mod peer_server {
                 "/mainstay.v1.Peer/AnnounceStop" => {
                     #[allow(non_camel_case_types)]
                     struct AnnounceStopSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::StopNotice> for AnnounceStopSvc<T> {
+                    impl<T: Peer> tonic::server::UnaryService<super::StopNotice>
+                    for AnnounceStopSvc<T> {
                         type Response = super::StopAnswer;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::StopNotice>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StopNotice>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Peer>::announce_stop(&inner, request).await };
+                            let fut = async move {
+                                <T as Peer>::announce_stop(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -6417,8 +7845,14 @@ pub mod peer_server {
                         let method = AnnounceStopSvc(inner);
                         let codec = crate::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
@@ -6427,16 +7861,24 @@ pub mod peer_server {
                 "/mainstay.v1.Peer/Replicate" => {
                     #[allow(non_camel_case_types)]
                     struct ReplicateSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::StreamingService<super::ReplicaMessage> for ReplicateSvc<T> {
+                    impl<T: Peer> tonic::server::StreamingService<super::ReplicaMessage>
+                    for ReplicateSvc<T> {
                         type Response = super::PrimaryMessage;
                         type ResponseStream = T::ReplicateStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<tonic::Streaming<super::ReplicaMessage>>,
+                            request: tonic::Request<
+                                tonic::Streaming<super::ReplicaMessage>,
+                            >,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Peer>::replicate(&inner, request).await };
+                            let fut = async move {
+                                <T as Peer>::replicate(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -6449,8 +7891,14 @@ pub mod peer_server {
                         let method = ReplicateSvc(inner);
                         let codec = crate::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
@@ -6459,13 +7907,25 @@ pub mod peer_server {
                 "/mainstay.v1.Peer/FetchCheckpoint" => {
                     #[allow(non_camel_case_types)]
                     struct FetchCheckpointSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::ServerStreamingService<super::FetchCheckpointRequest> for FetchCheckpointSvc<T> {
+                    impl<
+                        T: Peer,
+                    > tonic::server::ServerStreamingService<
+                        super::FetchCheckpointRequest,
+                    > for FetchCheckpointSvc<T> {
                         type Response = super::CheckpointChunk;
                         type ResponseStream = T::FetchCheckpointStream;
-                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
-                        fn call(&mut self, request: tonic::Request<super::FetchCheckpointRequest>) -> Self::Future {
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FetchCheckpointRequest>,
+                        ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut = async move { <T as Peer>::fetch_checkpoint(&inner, request).await };
+                            let fut = async move {
+                                <T as Peer>::fetch_checkpoint(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -6478,20 +7938,38 @@ pub mod peer_server {
                         let method = FetchCheckpointSvc(inner);
                         let codec = crate::CheckedCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(accept_compression_encodings, send_compression_encodings)
-                            .apply_max_message_size_config(max_decoding_message_size, max_encoding_message_size);
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
                         let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(tonic::Status::GRPC_STATUS, (tonic::Code::Unimplemented as i32).into());
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
