@@ -48,12 +48,21 @@ struct Shared {
     /// The newest events, for the hook. A receiver that is too slow misses the oldest.
     new: broadcast::Sender<Event>,
     counts: [AtomicU64; Kind::ALL.len()],
+    deferred: Mutex<Option<DeferredEvent>>,
+}
+
+/// See [`EventLog::emit_before_next`].
+#[derive(Debug)]
+struct DeferredEvent {
+    kind: Kind,
+    text: &'static str,
 }
 
 impl Default for EventLog {
     fn default() -> Self {
         let counts = [const { AtomicU64::new(0) }; Kind::ALL.len()];
-        Self(Arc::new(Shared { journal: OnceLock::new(), new: broadcast::Sender::new(WAITING_MAX), counts }))
+        let new = broadcast::Sender::new(WAITING_MAX);
+        Self(Arc::new(Shared { journal: OnceLock::new(), new, counts, deferred: Mutex::default() }))
     }
 }
 
@@ -84,7 +93,22 @@ impl EventLog {
 
     /// Emits an event with fields for programs. See [`Self::emit`].
     pub fn emit_with(&self, kind: Kind, text: impl Into<String>, details: EventDetails) {
-        let mut text = mainstay_status::format::escape::line(&text.into());
+        // The lock keeps the event of another thread from overtaking the deferred one.
+        let mut deferred = self.0.deferred.lock();
+        if let Some(first) = deferred.take() {
+            self.record(first.kind, first.text, EventDetails::default());
+        }
+        drop(deferred);
+        self.record(kind, &text.into(), details);
+    }
+
+    /// Emits an event just before the next one. If none follows, the data directory stays unchanged.
+    pub(crate) fn emit_before_next(&self, kind: Kind, text: &'static str) {
+        *self.0.deferred.lock() = Some(DeferredEvent { kind, text });
+    }
+
+    fn record(&self, kind: Kind, text: &str, details: EventDetails) {
+        let mut text = mainstay_status::format::escape::line(text);
         let event = kind.as_str();
         let end = (0..=TEXT_BYTES_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end));
         text.truncate(end.unwrap_or(0));

@@ -14,7 +14,9 @@ pub(super) fn report_crash(events: &EventLog) {
     let kinds = [Kind::Started, Kind::Stopping, Kind::CrashDetected].map(Kind::as_str);
     let last = events.since(0).into_iter().rfind(|e| kinds.contains(&e.event.as_str()));
     if last.is_some_and(|e| e.event == Kind::Started.as_str()) {
-        events.emit(Kind::CrashDetected, "the previous process of this node has ended without an orderly stop");
+        // A node that refuses its data must not change the directory.
+        let text = "the previous process of this node has ended without an orderly stop";
+        events.emit_before_next(Kind::CrashDetected, text);
     }
 }
 
