@@ -99,3 +99,55 @@ impl Futex {
         let _ = futex::wake(&self.0, Flags::PRIVATE, if all { i32::MAX as u32 } else { 1 });
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::{Path, PathBuf};
+    use std::sync::mpsc;
+    use std::time::{Duration, Instant};
+
+    use crate::exec::{Progress, Wake, Worker, WorkerThread};
+
+    /// Reports the thread of each step, and works on every second one.
+    struct Reporter {
+        steps: mpsc::Sender<Step>,
+        has_work: bool,
+    }
+
+    struct Step {
+        /// The directory of the thread in `/proc`.
+        thread: PathBuf,
+        niceness: i32,
+    }
+
+    impl Worker for Reporter {
+        fn step(&mut self) -> Progress {
+            let thread = Path::new("/proc/thread-self").canonicalize().unwrap();
+            let niceness = rustix::process::getpriority_process(None).unwrap();
+            self.steps.send(Step { thread, niceness }).unwrap();
+            self.has_work = !self.has_work;
+            if self.has_work { Progress::Worked } else { Progress::Idle }
+        }
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the test watches real threads")]
+    fn a_thread_with_the_lowest_priority_exists_only_while_it_works() {
+        let (sender, steps) = mpsc::channel();
+        let wake = Wake::new();
+        let worker = Reporter { steps: sender, has_work: false };
+        let _thread = WorkerThread::spawn_for_spare_time("test-helper", wake.clone(), worker).unwrap();
+        for _ in 0..3 {
+            let working = steps.recv().unwrap();
+            let last = steps.recv().unwrap();
+            assert!(working.niceness >= 15, "the niceness is {}", working.niceness);
+            assert_eq!(working.thread, last.thread);
+            let deadline = Instant::now() + Duration::from_secs(60);
+            while last.thread.exists() {
+                assert!(Instant::now() < deadline, "the thread stays after its work");
+                std::thread::yield_now();
+            }
+            wake.wake();
+        }
+    }
+}
